@@ -44,7 +44,7 @@ try:
     from prometheus_client.exposition import choose_encoder
     from prometheus_client.registry import Collector
 except ImportError as error:
-    raise ImportError("metrics need prometheus-client: pip install 'outbox-consumer[metrics]'") from error
+    raise ImportError("metrics need prometheus-client: pip install '/path/to/outbox-consumer[metrics]'") from error
 
 #: Values that one label may have.
 MOST: Final = 200

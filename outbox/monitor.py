@@ -52,7 +52,7 @@ _REQUEST_BYTES: Final = 16_384
 _CONNECTIONS: Final = 64
 #: Pause until it is tried again to listen.
 _AGAIN_SECONDS: Final = 5.0
-_NO_METRICS: Final = "no metrics: install them with pip install 'outbox-consumer[metrics]'\n"
+_NO_METRICS: Final = "no metrics: install them with pip install '/path/to/outbox-consumer[metrics]'\n"
 
 
 @contextmanager

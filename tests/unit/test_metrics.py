@@ -183,5 +183,5 @@ def test_without_the_extra_there_are_none_and_who_wants_them_hears_which(monkeyp
     monkeypatch.setitem(sys.modules, "prometheus_client", None)  # as if it were not installed
     assert metered(settings) is None
     monkeypatch.delitem(sys.modules, "outbox.metrics")
-    with pytest.raises(ImportError, match=r"pip install 'outbox-consumer\[metrics\]'"):
+    with pytest.raises(ImportError, match=r"pip install '/path/to/outbox-consumer\[metrics\]'"):
         importlib.import_module("outbox.metrics")

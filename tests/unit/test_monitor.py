@@ -55,7 +55,7 @@ def test_both_probes_tell_a_server_that_is_away_from_a_standstill(port: int, pul
 
 def test_other_paths_and_methods(port: int) -> None:
     status, body = asked(port, "/metrics")
-    assert (status, body) == (404, b"no metrics: install them with pip install 'outbox-consumer[metrics]'\n")
+    assert (status, body) == (404, b"no metrics: install them with pip install '/path/to/outbox-consumer[metrics]'\n")
     assert asked(port, "/")[0] == asked(port, "/livez/x")[0] == 404
     assert asked(port, "/livez?verbose")[0] == 200
     assert asked(port, "/livez", method="HEAD") == (200, b"")
