@@ -20,7 +20,7 @@ class ConsumerSettings(Settings):
     # --- Processes
 
     #: Processes that `consumer run` forks (`--processes`), which a parent watches over: one that ends is replaced, and
-    #: what it died of is known and counted. 1: it works itself, and nobody watches. See docs/operations/width.md.
+    #: what it died of is known and counted. 1: it works itself, and nobody watches. See docs/operations/concurrency.md.
     #: Default 1.
     processes: int = Field(default=1, ge=1, le=256)
     #: Threads of each (`--threads`), with connections of their own: for handlers that wait for others. Default 1.

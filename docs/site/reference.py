@@ -252,7 +252,7 @@ def _words(text: str | None) -> str:
 
 
 def _linked(text: str) -> str:
-    """Names of pages (docs/operations/width.md#some-heading) as links with the page's or the heading's words."""
+    """Names of pages (docs/operations/concurrency.md#some-heading) as links with the page's or the heading's words."""
 
     def link(found: re.Match[str]) -> str:
         page = ROOT / found[1]
