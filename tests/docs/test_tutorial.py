@@ -1,4 +1,4 @@
-"""What is released, and the tutorial: done as it is written, with nothing but the wheel."""
+"""Check the distributions, and run the tutorial verbatim against the built wheel."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/tutorial.md"
 BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```", re.DOTALL)
-#: What differs from one time to the next.
+#: Output that varies between runs.
 VARIABLE = re.compile(
     r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|\+00:00)|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[\d.]+ s (?=old|ago)"
 )
-LOOKS = ("python sales.py", "consumer status", "consumer dead list", "outbox status")
+READ_ONLY_COMMANDS = ("python sales.py", "consumer status", "consumer dead list", "outbox status")
 SECONDS = 30.0
 
 
@@ -35,7 +35,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_the_wheel_has_what_runs_and_nothing_else(released: Path) -> None:
+def test_wheel_contains_only_runtime_files(released: Path) -> None:
     (wheel,) = released.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     assert {name.partition("/")[0] for name in names if ".dist-info/" not in name} == {
@@ -47,7 +47,7 @@ def test_the_wheel_has_what_runs_and_nothing_else(released: Path) -> None:
     assert {name for name in names if ".dist-info/" not in name} == tracked | {"pytest_outbox.py"}
 
 
-def test_the_sdist_has_all_that_is_needed_to_build_test_and_read(released: Path) -> None:
+def test_sdist_contains_all_tracked_files(released: Path) -> None:
     (archive,) = released.glob("*.tar.gz")
     with tarfile.open(archive) as opened:
         names = {name.partition("/")[2] for name in opened.getnames()}
@@ -86,44 +86,44 @@ class Terminal:
             yield line
 
     def run(self, command: str) -> str:
-        """What the command says, but not what the shell says of its jobs."""
+        """Return the command's output without the shell's job notifications."""
         self.send(f"{command}\necho; echo :end:")
-        said = []
+        output = []
         for line in self.lines():
             if line == ":end:\n":
-                return "".join(line for line in said if not re.match(r"bash: line \d+: ", line)).removesuffix("\n")
-            said.append(line)
-        raise AssertionError(f"the shell ended at: {command}\n{''.join(said)}")
+                return "".join(line for line in output if not re.match(r"bash: line \d+: ", line)).removesuffix("\n")
+            output.append(line)
+        raise AssertionError(f"the shell ended at: {command}\n{''.join(output)}")
 
     def close(self) -> None:
         self.send("kill $(jobs -p); wait; exit")
         self.shell.communicate(timeout=SECONDS)
 
 
-@pytest.mark.long  # a virtual environment of its own, with everything that is installed there
+@pytest.mark.long  # installs into a new virtual environment
 @pytest.mark.timeout(300)
-def test_the_tutorial_as_it_is_written(released: Path, tmp_path: Path) -> None:
+def test_tutorial_runs_verbatim(released: Path, tmp_path: Path) -> None:
     environment = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
     environment |= {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_"))}
     environment["LC_ALL"] = "C.UTF-8"
     (wheel,) = released.glob("*.whl")
     servers, you = Terminal(tmp_path, environment), Terminal(tmp_path, environment)
-    # What is other here: where the library comes from, and addresses where a port is taken.
-    install = "pip install 'outbox-consumer[embedded]'"
+    # Substitute the install source, and the URLs if a default port is in use.
+    install = "pip install '/path/to/outbox-consumer[embedded]'"
     here = {install: f"pip install -q 'outbox-consumer[embedded] @ {wheel.as_uri()}' >pip.log 2>&1 || cat pip.log"}
     try:
         for mark, name, kind, text in BLOCK.findall(PAGE.read_text()):
             if kind == "python":
-                assert mark in ("file", "change"), f"what is to be done with this?\n{text}"
+                assert mark in ("file", "change"), f"Python block without a file or change mark:\n{text}"
                 _write(tmp_path / name, text, whole=mark == "file")
                 continue
             for command, expected in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", text, re.MULTILINE):
                 if name == "servers":
                     servers.run(". .venv/bin/activate")
-                    servers.send(f"{command} &")  # so that the shell can be told to end it
-                    said = [next(servers.lines()) for _ in expected.splitlines()]
-                    assert re.sub(r":\d+/", ":/", "".join(said)) == re.sub(r":\d+/", ":/", expected)
-                    here |= zip(expected.splitlines(), map(str.strip, said), strict=True)
+                    servers.send(f"{command} &")  # keeps the shell available for cleanup
+                    output = [next(servers.lines()) for _ in expected.splitlines()]
+                    assert re.sub(r":\d+/", ":/", "".join(output)) == re.sub(r":\d+/", ":/", expected)
+                    here |= zip(expected.splitlines(), map(str.strip, output), strict=True)
                 else:
                     _try(you, here.get(command, command), expected)
     finally:
@@ -132,7 +132,7 @@ def test_the_tutorial_as_it_is_written(released: Path, tmp_path: Path) -> None:
 
 
 def _write(file: Path, text: str, *, whole: bool) -> None:
-    """A file of the reader's; or one line of it, found by its beginning, as it is to be now."""
+    """Write the whole file, or replace one assignment in it."""
     if not whole:
         begin = text.partition(" = ")[0]
         text, count = re.subn(rf"^{begin} = .*\n", text, file.read_text(), flags=re.MULTILINE)
@@ -141,12 +141,12 @@ def _write(file: Path, text: str, *, whole: bool) -> None:
 
 
 def _try(terminal: Terminal, command: str, expected: str) -> None:
-    """Run it and compare what it says; what only looks is repeated until it is there, as a reader would."""
+    """Run a command and compare its output. Retry read-only commands until the deadline."""
     deadline = time.monotonic() + SECONDS
     while True:
-        said = terminal.run(command)
-        if VARIABLE.sub("…", said) == VARIABLE.sub("…", expected):
+        output = terminal.run(command)
+        if VARIABLE.sub("…", output) == VARIABLE.sub("…", expected):
             return
-        if not command.startswith(LOOKS) or time.monotonic() > deadline:
-            assert said == expected, f"{command} says something else"
+        if not command.startswith(READ_ONLY_COMMANDS) or time.monotonic() > deadline:
+            assert output == expected, f"unexpected output from {command}"
         time.sleep(0.2)
