@@ -196,7 +196,7 @@ def test_the_commands_for_dead_letters_are_as_their_page_says() -> None:
 
 
 def test_the_commands_for_jobs_are_as_their_page_says() -> None:
-    page = (ROOT / "docs/how-to/jobs.md").read_text().partition("## At the terminal")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/how-to/jobs.md").read_text().partition("## Commands")[2].partition("\n## ")[0]
     group: Any = typer.main.get_command(app)
     jobs = group.commands["jobs"].commands
     assert set(re.findall(r"`consumer jobs (\w+) [A-Z]", page)) == jobs.keys()

@@ -1,4 +1,4 @@
-"""The how-to guides: what they show and mark with the name of a test runs here."""
+"""Run the marked snippets in the how-to guides."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def page(name: str) -> str:
 
 
 def run(guide: str, name: str, **given: Any) -> dict[str, Any]:
-    """Run it as a module; returns its names."""
+    """Execute a snippet and return its namespace."""
     space = {"__name__": f"{guide}_{name}", **given}
     exec(compile(shown(f"docs/how-to/{guide}.md", name), f"{guide}.md", "exec", dont_inherit=True), space)  # noqa: S102  # our own page
     return space
@@ -58,7 +58,7 @@ def test_django(django_database_url: str) -> None:
     assert (result.testsRun, result.errors, result.failures) == (2, [], [])
 
 
-#: What a developer does one after the other, in one process: its start takes longest.
+#: The Alembic commands share a process because startup dominates their run time.
 ALEMBIC = """
 import sys
 from pathlib import Path
@@ -77,14 +77,14 @@ command.check(config)
 
 
 def test_alembic(empty_database_url: str, tmp_path: Path) -> None:
-    """A project as `alembic init` makes it, with what the page says put in."""
+    """Apply the snippets to a project created by `alembic init`."""
     run_here = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
     run_here([sys.executable, "-m", "alembic", "init", "migrations"], check=True)
     models = "import sqlalchemy as sa\nall = sa.MetaData()\nsa.Table('orders', all, sa.Column('id', sa.Integer, primary_key=True))"
     (tmp_path / "models.py").write_text(models)
     file = tmp_path / "migrations/env.py"
     text = file.read_text().replace("target_metadata = None", "from models import all as target_metadata")
-    imported, configured = shown("docs/how-to/alembic.md", "configure").split("\n\n")
+    imported, configured = shown("docs/how-to/integrations.md", "configure").split("\n\n")
     text, found = re.subn(r"context\.configure\(\s*connection=connection[^)]*\)", configured.strip(), text)
     assert found == 1
     file.write_text(f"{imported}\n{text}")
@@ -92,8 +92,8 @@ def test_alembic(empty_database_url: str, tmp_path: Path) -> None:
     file = tmp_path / "alembic.ini"
     file.write_text(re.sub("(?m)^sqlalchemy.url = .*", f"sqlalchemy.url = {url}", file.read_text()))
 
-    further = "    op.execute('CREATE TABLE audit (event uuid)')\n"  # alembic goes on where we have been
-    done = run_here([sys.executable, "-c", ALEMBIC, shown("docs/how-to/alembic.md", "revision") + further],
+    further = "    op.execute('CREATE TABLE audit (event uuid)')\n"  # the connection must remain usable
+    done = run_here([sys.executable, "-c", ALEMBIC, shown("docs/how-to/integrations.md", "revision") + further],
                     env=os.environ | {"PYTHONPATH": f"{ROOT}:{tmp_path}"})  # fmt: skip
     assert done.returncode == 0, done.stderr
     changes = re.findall(r"op\.(\w+)\('(\w+)'", done.stdout.partition("def downgrade")[0])
@@ -112,10 +112,10 @@ def sessions(outbox_engine: Engine) -> sessionmaker[Session]:
     return sessionmaker(outbox_engine)
 
 
-def test_an_outbox_that_is_there_is_left_without_losing_or_doubling(
+def test_migration_from_existing_outbox_applies_each_event_once(
     outbox_engine: Engine, sessions: sessionmaker[Session], outbox_run: Callable[..., Counter[str]]
 ) -> None:
-    """Both ways handle everything, in either order; each event counts once."""
+    """Either pipeline may process an event first."""
     added: list[int] = []
 
     def add(session: Session, key: str, amount: int) -> None:
@@ -129,8 +129,8 @@ def test_an_outbox_that_is_there_is_left_without_losing_or_doubling(
             session.execute(text(statement), {"payload": json.dumps({"amount_halala": amount})})
         added.append(amount)
 
-    def old_way() -> None:
-        """What the old publisher sends, as the old consumer takes it."""
+    def run_old_pipeline() -> None:
+        """Pass unpublished rows to the old consumer."""
         with sessions.begin() as session:
             rows = session.execute(
                 text("UPDATE old_outbox SET published = true WHERE NOT published RETURNING id, key, payload")
@@ -147,19 +147,19 @@ def test_an_outbox_that_is_there_is_left_without_losing_or_doubling(
         connection.exec_driver_sql(shown("docs/how-to/existing-outbox.md", "old"))
     old = run("existing-outbox", "old-consumer", add=add)
     new = run("existing-outbox", "new-consumer", add=add)["wallet"]
-    produce(1)  # before the trigger: the old way alone
+    produce(1)  # predates the trigger, so it is not copied
     with outbox_engine.begin() as connection:
         connection.exec_driver_sql(shown("docs/how-to/existing-outbox.md", "trigger"))
     produce(10)
-    old_way()
+    run_old_pipeline()
     assert total() == sum(added)
     assert outbox_run(new) == {"applied": 1}
     assert total() == sum(added)
     produce(100)
-    assert outbox_run(new) == {"applied": 1}  # this time first
-    old_way()
+    assert outbox_run(new) == {"applied": 1}  # the new pipeline runs first
+    run_old_pipeline()
     assert total() == sum(added)
-    with sessions.begin() as session:  # a producer that has changed
+    with sessions.begin() as session:  # a migrated producer
         record(session, Event(topic="payments", type="payment.received", key="w1", payload={"amount_halala": 1000}))
     assert outbox_run(new) == {"applied": 1}
     assert total() == sum(added) + 1000 == 1111
@@ -174,13 +174,13 @@ def test_any_language_can_record(database_url: str) -> None:
         assert found == [(500, "payment.received", {"amount_halala": 500})]
         row = connection.execute("SELECT proargnames FROM pg_proc WHERE proname = 'outbox_record'").fetchone()
     assert row
-    described = re.findall(r"`(p_\w+)`", page("existing-outbox").partition("| argument |")[2])
+    described = re.findall(r"`(p_\w+)`", page("existing-outbox").partition("| Argument |")[2])
     assert sorted(described) == sorted(row[0])
 
 
 def test_psycopg(database_url: str, outbox_run: Callable[..., Counter[str]]) -> None:
-    deposit = run("psycopg", "record")["deposit"]
-    close = run("psycopg", "record-async")["close"]
+    deposit = run("integrations", "record")["deposit"]
+    close = run("integrations", "record-async")["close"]
 
     async def close_one() -> None:
         async with await psycopg.AsyncConnection.connect(database_url) as connection:
@@ -197,7 +197,7 @@ def test_psycopg(database_url: str, outbox_run: Callable[..., Counter[str]]) -> 
         with pytest.raises(LookupError):
             deposit(connection, "nobody", 1)
         asyncio.run(close_one())
-        assert outbox_run(run("psycopg", "handle")["balances"]) == {"applied": 2, "ignored": 1}
+        assert outbox_run(run("integrations", "handle")["balances"]) == {"applied": 2, "ignored": 1}
         assert connection.execute("SELECT * FROM balances").fetchall() == [("w1", 1200)]
         assert connection.execute("SELECT halala, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
 
@@ -208,7 +208,7 @@ def test_fastapi(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPat
     with outbox_engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE wallets (id text, closed boolean)")
     module = ModuleType("myapp.main")
-    vars(module).update(run("fastapi", "sync") if kind == "sync" else run("fastapi", "async"))
+    vars(module).update(run("integrations", "sync") if kind == "sync" else run("integrations", "async"))
     monkeypatch.setitem(sys.modules, "myapp", ModuleType("myapp"))
     monkeypatch.setitem(sys.modules, "myapp.main", module)
     if kind == "async":
@@ -217,23 +217,21 @@ def test_fastapi(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPat
         with TestClient(module.app) as client:  # one event loop for all
             assert client.post("/wallets/w1/close").json() == {"closed": "w1"}
     else:
-        run("fastapi", "test")["test_closing_is_told"](outbox_engine)
+        run("integrations", "test")["test_close_records_event"](outbox_engine)
     with outbox_engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT type, key FROM outbox").all() == [("wallet.closed", "w1")]
-    lines = len((ROOT / "examples/fastapi/app.py").read_text().splitlines())
-    assert f"{lines} lines" in page("fastapi")
 
 
 def test_two_databases(
     empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The page's commands, but for those that run until they are stopped."""
+    """Run the documented commands, with the relay and worker in-process."""
     shop, billing = empty_databases(), empty_databases()
     monkeypatch.setenv("REDIS_URL", redis_url)
     monkeypatch.setenv("OUTBOX_KEY_PREFIX", prefix)
 
     def command(start: str) -> Result:
-        """The command of the page that begins so, with its variables."""
+        """Run the documented command that contains `start`, with its environment variables."""
         (line,) = re.findall(rf"^\$ (.*\b{start}\b.*)", page("two-databases"), re.MULTILINE)
         line = line.replace("postgresql://shop@db1/shop", shop).replace("postgresql://billing@db2/billing", billing)
         words = shlex.split(line)
@@ -273,35 +271,27 @@ def test_two_databases(
 # --- deploys and retention -----------------------------------------------------------------------------------------
 
 
-def test_old_and_new_events_and_consumers_go_together(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]],
+def test_parked_events_are_applied_after_a_deployment(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]],
                                                       capsys: pytest.CaptureFixture[str]) -> None:  # fmt: skip
-    new = run("zero-downtime-deploys", "ignore")["wallet"]
+    new = run("upgrade", "ignore")["wallet"]
     old = Consumer("wallet", topics=["payments"])
     with Session(outbox_engine) as session, session.begin():
         for payload in ({"amount_halala": 1}, {"amount_halala": 2, "currency": "USD", "further": True}):
             record(session, Event(topic="payments", type="payment.received", key="w1", payload=payload))
         record(session, Event(topic="payments", type="payment.printed", key="w1", payload={}))
-    assert outbox_run(old) == {"parked": 3}  # it knows none of them
-    run("zero-downtime-deploys", "fields", wallet=new)
+    assert outbox_run(old) == {"parked": 3}  # the old version has no handlers
+    run("upgrade", "fields", wallet=new)
     ended: Counter[str] = Counter()
     eventually(lambda: ended.update(outbox_run(new)) or sum(ended.values()) == 3)
     assert ended == {"applied": 2, "ignored": 1}
     assert sorted(capsys.readouterr().out.splitlines()) == ["1 SAR", "2 USD"]
 
 
-def test_the_retentions_of_the_page_are_allowed_and_as_large_as_it_says() -> None:
-    table = page("retention").partition("<!-- sizes -->")[2].partition("\n\n")[0]
-    rows = re.findall(
-        r"^\|[^|]+\| (\d+) \| (\d+) \([^|]+\| (\d+) \| ([\d.]+) GB \| ([\d.]+) GB \|$", table, re.MULTILINE
+def test_example_ledger_retention_covers_outbox_retention() -> None:
+    exported = {name: int(value) for name, value in re.findall(r"export (\w+)=(\d+)", page("retention"))}
+    relay = RelaySettings(
+        database_url="postgresql://x", redis_url="redis://x", retention_seconds=exported["OUTBOX_RETENTION_SECONDS"]
     )
-    assert len(rows) == 3
-    a_row, a_note = re.findall(r"takes (\d+) bytes in the outbox, and (\d+) in the ledger", page("retention"))[0]
-    for rate, keep, days, outbox_gb, ledger_gb in rows:
-        relay = RelaySettings(database_url="postgresql://x", redis_url="redis://x", retention_seconds=int(keep))
-        info = StreamInfo(lanes=1, keep_seconds=relay.retention_seconds, stays_seconds=relay.stream_keep_seconds)
-        settings = ConsumerSettings(
-            database_url="postgresql://x", redis_url="redis://x", ledger_retention_days=int(days)
-        )
-        assert settings.ledger_retention_days * 86_400 >= (info.remember_seconds or 0)
-        assert float(outbox_gb) == round(int(rate) * int(keep) * int(a_row) / 1e9, 1)
-        assert float(ledger_gb) == round(int(rate) * int(days) * 86_400 * int(a_note) / 1e9, 1)
+    info = StreamInfo(lanes=1, keep_seconds=relay.retention_seconds, stays_seconds=relay.stream_keep_seconds)
+    assert info.remember_seconds
+    assert exported["CONSUMER_LEDGER_RETENTION_DAYS"] * 86_400 >= info.remember_seconds

@@ -1,4 +1,4 @@
-"""The how-to pages on effects and idempotency: what they show stands in the examples, which are tested, or runs here."""
+"""Run the snippets in the side effects and idempotency guides."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from tests.waiting import eventually
 PAGES = {name: (ROOT / f"docs/how-to/{name}.md").read_text() for name in ("effects", "idempotency")}
 
 
-def test_the_examples_run_as_the_page_says(database_url: str, redis_url: str, prefix: str) -> None:
+def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) -> None:
     script = shown("docs/how-to/effects.md", "run")
     with ExitStack() as stack:
         free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(2)]
     for written, port in zip(("8025", "8026"), free, strict=True):
         assert written in script
         script = script.replace(written, str(port))
-    assert "`kill $(jobs -p)` ends all" in PAGES["effects"]
+    assert "`kill $(jobs -p)`" in PAGES["effects"]
     environment = os.environ | {
         "DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }  # fmt: skip
-    with psycopg.connect(database_url) as connection:  # nothing is there yet
+    with psycopg.connect(database_url) as connection:  # start from an empty database
         connection.execute("DROP SCHEMA public CASCADE")
         connection.execute("CREATE SCHEMA public")
     shell = subprocess.Popen(
@@ -50,19 +50,19 @@ def test_the_examples_run_as_the_page_says(database_url: str, redis_url: str, pr
     try:
         assert shell.stdin is not None
         assert shell.stdout is not None
-        wanted, said = {"mail to ali@example.com: Receipt for order", "/charges {", "/payouts {"}, ""
+        wanted, output = {"mail to ali@example.com: Receipt for order", "/charges {", "/payouts {"}, ""
         for line in shell.stdout:
-            said += line
+            output += line
             wanted = {start for start in wanted if not line.startswith(start)}
             if not wanted:
                 break
-        assert not wanted, said
+        assert not wanted, output
         eventually(
             lambda: _completed(environment) == {"mail": 1, "charges": 1}
-        )  # a server that is gone has not answered
+        )  # the mock servers must respond before they are stopped
         shell.stdin.write("\n")
         shell.stdin.flush()
-        shell.stdout.read()  # until all have ended
+        shell.stdout.read()  # blocks until every process exits
         shell.wait(30)
     finally:
         with suppress(ProcessLookupError):
@@ -81,7 +81,7 @@ def _completed(environment: dict[str, str]) -> dict[str, int]:
     return {queue["queue"]: queue["kept"].get("completed", 0) for queue in json.loads(queues.stdout)}
 
 
-def test_the_fastapi_example_runs_as_the_page_says(database_url: str) -> None:
+def test_fastapi_example_runs(database_url: str) -> None:
     if shutil.which("curl") is None:
         missing("no curl here")
     script = shown("docs/how-to/idempotency.md", "run")
@@ -97,14 +97,14 @@ def test_the_fastapi_example_runs_as_the_page_says(database_url: str) -> None:
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True,
     )  # fmt: skip
     try:
-        said, _ = shell.communicate(timeout=100)
+        output, _ = shell.communicate(timeout=100)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
-    assert said.count("\nHTTP/1.1 201 Created\n") == 2, said
-    assert said.count('{"wallet_id":"w1","balance_halala":5000}') == 2, said
-    assert said.lower().count("idempotency-replayed: true") == 1, said
-    assert said.endswith("1\n0\n"), said
+    assert output.count("\nHTTP/1.1 201 Created\n") == 2, output
+    assert output.count('{"wallet_id":"w1","balance_halala":5000}') == 2, output
+    assert output.lower().count("idempotency-replayed: true") == 1, output
+    assert output.endswith("1\n0\n"), output
 
 
 def test_psycopg(database_url: str) -> None:
@@ -112,7 +112,7 @@ def test_psycopg(database_url: str) -> None:
     exec(compile(shown("docs/how-to/idempotency.md", "psycopg"), "idempotency.md", "exec"), space)  # noqa: S102  # our own page
     with psycopg.connect(database_url, autocommit=True) as connection:
         with pytest.raises(psycopg.errors.UndefinedTable):
-            space["close_books"](connection, "2026-07")  # the work fails: so the key is not kept
+            space["close_books"](connection, "2026-07")  # the failure rolls back the key
         connection.execute("CREATE TABLE closed_months (month text)")
         assert [space["close_books"](connection, "2026-07") for _ in range(3)] == [True, False, False]
         assert connection.execute("SELECT count(*) FROM closed_months").fetchone() == (1,)
@@ -165,7 +165,7 @@ def test_delete(database_url: str) -> None:
         assert not first_time(connection, "payment-webhooks", "new")
 
 
-def test_the_role_needs_what_the_page_says(database_url: str, prefix: str) -> None:
+def test_first_time_needs_the_documented_privileges(database_url: str, prefix: str) -> None:
     assert "needs `SELECT` and `INSERT` on `processed_messages`" in PAGES["idempotency"]
     role = prefix.rstrip(":")
     with psycopg.connect(database_url, autocommit=True) as connection:

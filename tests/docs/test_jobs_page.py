@@ -1,4 +1,4 @@
-"""docs/how-to/jobs.md: what it shows does what it says, on real servers."""
+"""Run the snippets in docs/how-to/jobs.md against real servers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def run(name: str, **names: Any) -> dict[str, Any]:
     return names
 
 
-def test_the_page_does_what_it_says(database_url: str, redis_url: str, prefix: str) -> None:
+def test_job_snippets(database_url: str, redis_url: str, prefix: str) -> None:
     addresses: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     sent: list[tuple[str, str]] = []
     producer = run("record")
@@ -55,10 +55,10 @@ def test_the_page_does_what_it_says(database_url: str, redis_url: str, prefix: s
         done = jobs.state(lists, "mail", receipt)
         assert done is not None
         assert (done.status, done.result) == ("completed", b'{"message_id":1}')
-        look = run("look")["receipt"]
+        status = run("status")["receipt"]
         if not prefix:
-            assert look(redis_url, receipt) == ("completed", {"message_id": 1})
-        assert look(redis_url, uuid.uuid4()) == "not in Redis: on its way, or ended long ago"
+            assert status(redis_url, receipt) == ("completed", {"message_id": 1})
+        assert status(redis_url, uuid.uuid4()) == "not published yet, or expired"
         added = Job(queue="mail", type="send_receipt", payload={"to": "b@shop.example"})
         assert [jobs.enqueue(lists, added), jobs.enqueue(lists, added)] == [[True], [False]]
         (survey, by_sql) = sorted(lists.jobs("mail", "delayed"), key=lambda job: job.id == later)
@@ -69,7 +69,7 @@ def test_the_page_does_what_it_says(database_url: str, redis_url: str, prefix: s
             later, "low", "2030-01-31T09:00:00+00:00",
         )  # fmt: skip
         absent = set(JobState.__dataclass_fields__) - set(re.findall(r"`(\w+)`", PAGE.partition("A `JobState`")[2]))
-        assert absent <= {"status", "result"}, "they are in the example"
+        assert not absent
     finally:
         lists.close()
         worker.close()
