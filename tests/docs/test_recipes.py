@@ -95,7 +95,7 @@ def test_erasure_removes_payloads_and_preserves_other_events(
 
                 def is_trimmed() -> bool:
                     relay.run_once()
-                    return client.xlen(stream) == 0
+                    return not client.xlen(stream)
 
                 eventually(is_trimmed)
             run_command("outbox replay --topic customers --yes")
