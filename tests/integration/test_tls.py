@@ -132,3 +132,18 @@ def test_a_server_without_tls_is_refused(
     database_url, redis_url = address("DATABASE_URL", folder, int(port or 5432)), address("REDIS_URL", folder, plain)
     assert said(database_url, redis_url, "database", database_url) == "server does not support SSL"
     assert said(database_url, redis_url, "redis", redis_url) == "Timeout connecting to server"
+
+
+@pytest.mark.parametrize(("name", "purpose"), [("localhost", "sslserver"), ("relay", "sslclient")])
+def test_certificates_pass_strict_verification(folder: Path, name: str, purpose: str) -> None:
+    """Python 3.13 and later verify strictly by default."""
+    command = ["openssl", "verify", "-x509_strict", "-purpose", purpose, "-CAfile", "ca.pem", f"{name}.pem"]
+    subprocess.run(command, cwd=folder, check=True)
+
+
+def test_system_root_certificates_come_from_ssl_cert_file(
+    folder: Path, database: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(folder / "ca.pem"))
+    with psycopg.connect(address("DATABASE_URL", folder, database, client=True), sslrootcert="system") as connection:
+        assert connection.pgconn.ssl_in_use
