@@ -304,7 +304,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
 
 def pages() -> list[Path]:
     """Those that have generated parts."""
-    others = ("README.md", "docs/explanation/evidence.md", "docs/operations/sizing.md")
+    others = ("README.md", "docs/explanation/evidence.md")
     return [*sorted(PAGES.glob("*.md")), *map(ROOT.joinpath, others)]
 
 

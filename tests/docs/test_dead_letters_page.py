@@ -1,4 +1,4 @@
-"""docs/operations/dead-letters.md explains every reason for which an event is put aside, and no other."""
+"""docs/operations/dead-letters.md explains each dead-letter reason exactly once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_every_reason_is_explained() -> None:
     sources = "".join((ROOT / "consumer" / name).read_text() for name in ("process.py", "work.py"))
     made = {next(filter(None, found)) for found in WRITTEN.findall(sources)} | COMPOSED
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
-    table = page.partition("| reason | what has happened |")[2].partition("\n\n")[0]
+    table = page.partition("| Reason | Cause |")[2].partition("\n\n")[0]
     rows = [row.split("|")[1] for row in table.splitlines() if row]
     explained = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
     assert {"attempts", "payload", "gap", "undecodable"} <= made, "the check sees them"

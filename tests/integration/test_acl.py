@@ -166,7 +166,7 @@ def test_users_are_made_as_the_page_says(own_valkey: Callable[..., ValkeyServer]
     with redis.Redis.from_url(server.url) as admin:
         admin.config_set("requirepass", "S3cr3t")
     (tmp_path / "admin-password").write_text("S3cr3t\n")
-    script = shown("docs/operations/cluster.md", "users").replace(
+    script = shown("docs/operations/roles.md", "users").replace(
         "-h redis.example.com", f"-p {urlsplit(server.url).port}"
     )
     done = subprocess.run(

@@ -248,8 +248,8 @@ def test_the_image_has_what_watches_it(project: Project) -> None:
 
 
 def test_a_relay_with_its_addresses_in_files(project: Project, tmp_path: Path) -> None:
-    """That of docs/operations/containers.md, beside the others."""
-    page = (ROOT / "docs/operations/containers.md").read_text()
+    """Run the secrets example of docs/operations/running.md."""
+    page = (ROOT / "docs/operations/running.md").read_text()
     (service,) = re.findall(r"```yaml\n(services:.*?)```", page, re.DOTALL)
     user = f"outbox:{quote(project.password, safe='')}"
     for name, url in {"database": f"postgresql://{user}@postgres/outbox", "redis": "redis://valkey"}.items():
