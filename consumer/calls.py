@@ -20,16 +20,16 @@ from psycopg.pq import PipelineStatus, TransactionStatus
 from sqlalchemy import Executable
 from sqlalchemy.orm import Session
 
-from consumer.blame import brief
 from consumer.handlers import Consumer, Execute, Registered
 from consumer.ledger import Connection
-from consumer.timeouts import Watch
+from consumer.processing.errors import brief
+from consumer.processing.timeouts import Watch
 from consumer.unawaited import Unawaited, unawaited
 from outbox.envelope import Envelope, encode_json
 from outbox.errors import HandlerMisuse, SettingsError
 
 if TYPE_CHECKING:
-    from consumer.loops import Loop
+    from consumer.processing.event_loop import Loop
 
 
 class HandlerSession(Session):
@@ -216,7 +216,9 @@ def _prepared(
         return None
 
     if handler.asynchronous:
-        from consumer import loops  # SQLAlchemy's asyncio is no small thing, and not everybody has it
+        from consumer.processing import (
+            event_loop as loops,  # SQLAlchemy's asyncio is no small thing, and not everybody has it
+        )
 
         loop = _thread.loop = _thread.loop or loops.Loop()
         task = loop.task(handler.function, argument, session)  # type: ignore[arg-type]  # it was looked at when registered

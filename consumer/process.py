@@ -39,7 +39,9 @@ from psycopg.pq import PollingStatus
 from psycopg.pq.abc import PGcancelConn
 
 from consumer import calls
-from consumer.blame import (
+from consumer.handlers import Consumer, Order
+from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Waiting, size
+from consumer.processing.errors import (
     CHANGED,
     LOCK_TIMEOUT,
     WAITED,
@@ -52,8 +54,6 @@ from consumer.blame import (
     sqlstate,
     storable,
 )
-from consumer.handlers import Consumer, Order
-from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Waiting, size
 from consumer.repeats import Kind, Repeats
 from consumer.work import (
     APPLIED,

@@ -27,12 +27,12 @@ from psycopg.pq import TransactionStatus
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.orm import Session, scoped_session
 
-from consumer.blame import brief
 from consumer.calls import execute
 from consumer.handlers import Consumer, Execute, Registered
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Wait, Waiting
 from consumer.payloads import Payload
 from consumer.process import Processor
+from consumer.processing.errors import brief
 from consumer.work import Item, Outcome, Work
 from outbox.envelope import (
     LIFO,

@@ -19,10 +19,20 @@ from typing import Final, Literal
 import sqlalchemy
 from psycopg.pq import TransactionStatus
 
-from consumer.blame import READ_ONLY, away, brief, given_up, innocent, may_be_the_sessions, named, place, sqlstate
 from consumer.calls import NOTHING, HandlerSession, Returned, call, raised
 from consumer.handlers import Consumer, Order, Registered
 from consumer.ledger import LARGEST_BYTES, Connection, DeadLetter, Entity, Ledger, Wait, Waiting, size
+from consumer.processing.errors import (
+    READ_ONLY,
+    away,
+    brief,
+    given_up,
+    innocent,
+    may_be_the_sessions,
+    named,
+    place,
+    sqlstate,
+)
 from consumer.unawaited import Unawaited, kept_of
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject

@@ -24,7 +24,6 @@ import sqlalchemy
 
 from consumer import calls
 from consumer.ahead import Ahead
-from consumer.blame import brief, let_go
 from consumer.claims import Claims, Recovery
 from consumer.handlers import Consumer
 from consumer.inheritance import SUSPECT_AFTER, Estate, settle, tell_ended
@@ -32,6 +31,7 @@ from consumer.ledger import Ledger, Waiting
 from consumer.notes import Note, Will
 from consumer.pace import READ_BYTES, Pace, bytes_of
 from consumer.process import Outcome, Processor, driver_connection
+from consumer.processing.errors import brief, let_go
 from consumer.settings import ConsumerSettings
 from consumer.work import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Limits
 from outbox import schema as schemas

@@ -354,7 +354,7 @@ def test_a_handlers_own_error_is_what_is_told_of_it(call: Called) -> None:
 def test_tasks_that_do_not_end_never_see_the_next_handler(
     call: Called, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from consumer import loops
+    from consumer.processing import event_loop as loops
 
     monkeypatch.setattr(loops, "_STUBBORN_SECONDS", 0.05)
     steps: list[int] = []
@@ -588,7 +588,7 @@ def test_a_handler_may_clean_up_when_it_is_interrupted(call: Called, engine: sql
 
 
 def test_who_cannot_be_interrupted_is_overdue(call: Called, monkeypatch: pytest.MonkeyPatch) -> None:
-    from consumer import timeouts
+    from consumer.processing import timeouts
 
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
     told, names = threading.Event(), list[str]()
@@ -728,7 +728,8 @@ def test_typed_payloads_arrive_and_what_does_not_fit_is_put_aside_at_once(
 
 _HANGS = """
 import logging, os, sys
-from consumer import Consumer, timeouts
+from consumer import Consumer
+from consumer.processing import timeouts
 from consumer.process import Processor
 from outbox import schema
 from outbox.transport import Delivery

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from consumer.blame import place
+from consumer.processing.errors import place
 
 
 def test_an_error_has_the_place_in_the_users_own_code() -> None:

@@ -30,7 +30,7 @@ FLOORS: dict[str, list[set[str]]] = {
         {"cli"},
     ],
     "consumer": [
-        {"settings", "tables", "blame", "payloads", "timeouts", "loops", "roles", "forwarding", "repeats", "unawaited"},
+        {"settings", "tables", "processing", "payloads", "roles", "forwarding", "repeats", "unawaited"},
         {"ledger", "handlers"},
         {"calls", "notes"},
         {"work"},

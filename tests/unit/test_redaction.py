@@ -12,7 +12,7 @@ import redis
 from redis.exceptions import ResponseError
 from sqlalchemy import make_url
 
-from consumer.blame import brief
+from consumer.processing.errors import brief
 from outbox import redaction
 from outbox.redaction import redact, remember
 from outbox.settings import database_address, redis_address

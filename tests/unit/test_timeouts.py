@@ -17,8 +17,8 @@ import psycopg
 import pytest
 from psycopg.pq import TransactionStatus
 
-from consumer import timeouts
-from consumer.timeouts import Watch, _TimeUp
+from consumer.processing import timeouts
+from consumer.processing.timeouts import Watch, _TimeUp
 from outbox.errors import HandlerTimeout
 
 
