@@ -389,7 +389,7 @@ def load(target: str) -> Consumer:
     if "" not in sys.path and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django"):
-        import django  # type: ignore[import-untyped]  # it has no types
+        import django
 
         django.setup()  # its models can be imported only then
     try:

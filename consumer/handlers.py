@@ -6,11 +6,12 @@ import enum
 import inspect
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Any, TypeVar
 
-from consumer.payloads import Payload, payload_of
+from consumer.payloads import Payload, payload_of, session_annotation
+from consumer.session_config import SessionConfig
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.transport.base import CONSUMER_NAME
@@ -34,11 +35,10 @@ class Order(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Execute:
-    """What a handler returns in the place of executing its last statement: ``return Execute(CREDIT, {"id": event.key})``.
+    """A statement that a handler returns instead of executing it: ``return Execute(CREDIT, {"id": event.key})``.
 
-    Those of many events are sent together, which makes such a handler about one and a half times as fast. Whoever looks at the database
-    after it finds it done. Its row is locked a moment later than by `execute`: a value that comes from a row wants that row read
-    ``FOR UPDATE``.
+    It runs in the event's own transaction. If it is the handler's only statement, it shares a round trip with the
+    COMMIT. Its row count is not checked.
 
     Attributes:
         statement: what the handler could execute with what it was given.
@@ -112,6 +112,7 @@ class Registered:
     timeout_seconds: float | None = None
     asynchronous: bool = False
     payload: Payload | None = None
+    session: SessionConfig = field(default_factory=SessionConfig)
 
     def typed(self, event: Envelope) -> Envelope:
         """The event as the handler wants it.
@@ -131,6 +132,8 @@ class Consumer:
         topics: the topics to read.
         queues: or the queues to work for. A queue has one consumer.
         retry: what becomes of events whose handler fails, where the handler has nothing else.
+        session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
+            Handlers' sessions get its class, options and event listeners, but use the consumer's connection.
 
     Attributes:
         topics: of a consumer of queues, their topics (``queue/mail``).
@@ -146,6 +149,7 @@ class Consumer:
         topics: Iterable[str] = (),
         queues: Iterable[str] = (),
         retry: Retry | None = None,
+        session_factory: Callable[..., Any] | None = None,
     ) -> None:
         if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
             raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
@@ -170,6 +174,7 @@ class Consumer:
         if not queues and any(map(is_queue, self.topics)):
             raise SettingsError(f"topics: one is a queue's; say queues=[…], and its name without {QUEUE_PREFIX}")
         self.retry = self._checked(retry) or Retry()
+        self._session = SessionConfig.from_factory(session_factory)
         self._handlers: dict[str, Registered] = {}
         self._ignored: set[str] = set()
 
@@ -184,13 +189,11 @@ class Consumer:
     ) -> Callable[[F], F]:
         """Register the handler of an event type: ``handler(event, session)``.
 
-        It runs in the transaction that also writes the ledger row. It must not commit, roll back or close what it is
-        given (``session.begin_nested()`` is fine), and it may raise: then nothing of it remains and the event is tried
-        again later (see `Retry`), or never if it raises `consumer.Reject`. What it sets for the session (``SET`` without
-        ``LOCAL``) stays for other handlers on the connection, which is replaced when it makes a statement fail.
+        Each call has its own transaction, which also writes the ledger row, and a new Session of the annotated class.
+        ``session.commit()`` only flushes: the transaction commits when the handler returns. If the handler raises or
+        rolls back, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters it.
 
-        It may return its last statement, as an `Execute`, instead of executing it: those of many events are then sent together,
-        which is about one and a half times as fast.
+        The handler may return its last statement as an `Execute`, which saves a round trip.
 
         An ``async def`` handler gets an AsyncSession in the same transaction. If the event is annotated with
         ``Envelope[Payment]``, its payload is a `Payment`; events whose payload is none are put aside at once.
@@ -221,9 +224,10 @@ class Consumer:
     ) -> Callable[[F], F]:
         """Register a handler of many events of a type at once: ``handler(events, session)``, for statements about sets.
 
-        The events are sorted by key, those of one key in the order in which they came; with `Order.LATEST` there is one a
-        key, the newest. The annotation for typed payloads is ``list[Envelope[Payment]]``. If it raises, all that it did is rolled
-        back, and it is called again with each half, until the events that it fails with are alone. Otherwise as `on`.
+        The events share one transaction, so row locks are held for the whole batch. They are sorted by key, each key in
+        stream order; with `Order.LATEST`, only the newest event of each key is passed. A batch never changes the order
+        of one key's events of different types. If the handler raises, the transaction is rolled back and each half is
+        retried, until the failing events are isolated. Annotate typed payloads as ``list[Envelope[Payment]]``.
 
         Raises:
             SettingsError: as `on`; or the order is `Order.NEXT`, for which one event's failure stops those after it.
@@ -291,8 +295,9 @@ class Consumer:
                 raise SettingsError(
                     f"consumer {self.name}: the handler of {type!r}, {name}, {error}"
                 ) from error.__cause__
+            session = self._session.with_class(session_annotation(function))
             self._handlers[type] = Registered(
-                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload
+                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session
             )
             return function
 

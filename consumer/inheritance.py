@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from consumer.notes import Will
-from consumer.process import Outcome, Processor
-from consumer.work import Item
+from consumer.processing.outcomes import Item, Outcome
+from consumer.processing.processor import Processor
 from outbox.envelope import is_queue
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport

@@ -22,7 +22,7 @@ from typing import Literal, Protocol
 import psycopg
 
 from consumer.ledger import Aside, Connection, Operations, Selection, queues_read
-from consumer.work import ENDED
+from consumer.processing.outcomes import JOB_STATUS
 from outbox import schema as schemas
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
@@ -84,7 +84,7 @@ def cancel(
     if not done and before != "cancelled":  # whoever cancelled it may have died before he told Redis
         if before == "waiting":
             return Cancelled("running")
-        return Cancelled(ENDED.get(before, "completed"))
+        return Cancelled(JOB_STATUS.get(before, "completed"))
     try:
         if before == "waiting":
             transport.settle(QUEUE_PREFIX + queue, {job_id: Settled("cancelled")})
@@ -270,12 +270,14 @@ def status_of(one: Job) -> str:
     """PostgreSQL's word goes before Redis'."""
     if one.waiting or one.dead:
         return "waiting" if one.waiting else "failed"
-    ended = next((ENDED.get(outcome, "completed") for outcome in one.outcomes.values() if outcome != "waiting"), None)
+    ended = next(
+        (JOB_STATUS.get(outcome, "completed") for outcome in one.outcomes.values() if outcome != "waiting"), None
+    )
     return ended or (one.state.status if one.state else "unknown")
 
 
 def foreseen(one: Job, consumer: str) -> Cancelled:
     outcome = one.outcomes.get(consumer)
     if outcome not in (None, "waiting"):
-        return Cancelled(ENDED.get(outcome, "completed"))
+        return Cancelled(JOB_STATUS.get(outcome, "completed"))
     return Cancelled("cancelled", outcome or (one.state.status if one.state else None))

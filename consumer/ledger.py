@@ -18,6 +18,7 @@ Connections are psycopg's, in a transaction that the caller begins and ends. Eve
 
 from __future__ import annotations
 
+import enum
 import json
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -62,6 +63,19 @@ class Entity:
     topic: str
     type: str
     key: str
+
+    @property
+    def is_sequence(self) -> bool:
+        """Whether versions must be consecutive (`Order.NEXT`). Such versions span all types, so `type` is empty."""
+        return not self.type
+
+
+class Claim(enum.Enum):
+    """The result of `Ledger.claim_one`."""
+
+    DUPLICATE = b"0"
+    OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or follows a gap
+    READY = b"2"  # the ledger row was inserted, and the version, if any, was advanced
 
 
 _NO_LEASE = uuid.UUID(int=0)
@@ -180,6 +194,7 @@ class Ledger:
         self.consumer = consumer
         self.schema = schema
         self._partitions = Partitions(schema, "processed_messages", "event_id", _millisecond, _first_id)
+        self._tag = f"* consumer {consumer}"  # the marker comes first because PostgreSQL truncates long names
         self._page = 0  # of the versions, where the next look for old ones begins
         self._held: dict[str, datetime] = {}  # partitions of old ids, and when a row of theirs was processed
         names = {
@@ -223,18 +238,42 @@ class Ledger:
         """,
             fresh,
         )
-        self._present = compose("""
-            SELECT event_id::text FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[])
-        """)
-        self._outcomes = compose("""
-            SELECT event_id::text, outcome FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[])
-        """)
+
+        def claim_one(advance: str, result: str) -> str:
+            # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
+            return sql.SQL("""
+                WITH before AS MATERIALIZED (
+                    SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', $1, true),
+                           set_config('application_name', $2, true)
+                ), claimed AS (
+                    INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
+                    ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
+                ) {advance}
+                SELECT result, set_config('lock_timeout', lock_timeout, true) FROM before, ({result}) AS r (result)
+            """).format(advance=compose(advance), result=compose(result), **names).as_string(None)  # fmt: skip
+
+        self._claim_unordered = claim_one("", "SELECT 2 * count(*) FROM claimed")
+        self._claim_ordered = claim_one(
+            """, advanced AS (
+                INSERT INTO {entity_versions} AS v (consumer, topic, type, key, version)
+                SELECT $3, $5::text, $6::text, $7::text, CASE WHEN $6 <> '' OR $8::bigint = 1 THEN $8 END FROM claimed
+                ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = $8, updated_at = now()
+                WHERE CASE WHEN $6 = '' THEN coalesce(v.version, 0) = $8 - 1 ELSE coalesce(v.version < $8, true) END
+                RETURNING version
+            )""",
+            "SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM claimed) c",
+        )
+        self._barrier = compose("""
+            SELECT n - 1, outcome
+            FROM set_config('lock_timeout', $1, true), unnest($3::uuid[]) WITH ORDINALITY AS batch (event_id, n),
+                 LATERAL (
+                     SELECT outcome FROM {processed_messages} p WHERE consumer = $2 AND p.event_id = batch.event_id
+                     FOR KEY SHARE
+                 ) AS stored
+        """).as_string(None)
         self._mark = compose("""
             UPDATE {processed_messages} SET outcome = %s, processed_at = now()
             WHERE consumer = %s AND event_id = ANY (%s::uuid[])
-        """)
-        self._forget = compose("""
-            DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[])
         """)
         self._touch = bounded("""
             INSERT INTO {entity_versions} (consumer, topic, type, key)
@@ -304,7 +343,6 @@ class Ledger:
         """,
             fresh,
         )
-        self._leased = compose("SELECT count(*) FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s")
         self._wait = compose("""
             INSERT INTO {message_failures} (consumer, stream, stream_id, topic, event_id, type, key, version, fields,
                                             reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error)
@@ -354,7 +392,8 @@ class Ledger:
                 WHERE found.version = reached.version + found.n
             )
             UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id IN (
-                SELECT id FROM {message_failures} WHERE id IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED
+                SELECT id FROM {message_failures}
+                WHERE id IN (SELECT id FROM found) AND lease IS NULL AND next_attempt_at > now() FOR UPDATE SKIP LOCKED
             )
         """)
         self._wake_types = compose("""
@@ -417,11 +456,32 @@ class Ledger:
         """
         return self._claimed(connection, self._claim, ids, patience_seconds)
 
+    def claim_one(
+        self, event_id: uuid.UUID, entity: Entity | None, version: int, patience_seconds: float
+    ) -> tuple[str, list[str]]:
+        """Return a statement, with ``$n`` placeholders, and its values: `claim` for one event, yielding a `Claim`.
+
+        With an entity, it also locks the version row and advances it if `version` is in order.
+        """
+        values = [_milliseconds(patience_seconds), self._tag, self.consumer, event_id.hex]
+        if entity is None:
+            return self._claim_unordered, values
+        return self._claim_ordered, [*values, entity.topic, entity.type, entity.key, str(version)]
+
+    def barrier(self, ids: Sequence[uuid.UUID], patience_seconds: float) -> tuple[str, list[str]]:
+        """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
+
+        Its row locks are written to the WAL, so its COMMIT waits for the disk, and thereby for every earlier commit.
+        A transaction that only reads would not. FOR KEY SHARE does not conflict with any statement of another worker.
+        """
+        array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
+        return self._barrier, [_milliseconds(patience_seconds), self.consumer, array]
+
     def _claimed(
         self, connection: Connection, statement: sql.Composed, ids: Iterable[uuid.UUID], patience_seconds: float
     ) -> set[uuid.UUID]:
-        wanted, tag = set(ids), f"* consumer {self.consumer}"  # at the beginning: long names are cut
-        parameters = _milliseconds(patience_seconds), self.consumer, tag, _array(wanted), len(wanted)
+        wanted = set(ids)
+        parameters = _milliseconds(patience_seconds), self.consumer, self._tag, _array(wanted), len(wanted)
         row = _execute(connection, statement, parameters).fetchone()
         assert row is not None
         number, found = row
@@ -433,27 +493,9 @@ class Ledger:
         tagged transaction ends, too; asking costs nothing."""
         return None if connection.closed else connection.pgconn.parameter_status(b"application_name")
 
-    def present(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
-        """Those of the events that have a ledger row. Uses the primary key."""
-        rows = _execute(connection, self._present, (self.consumer, _array(ids)))
-        return {uuid.UUID(found) for (found,) in rows}
-
-    def applied(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
-        """Those of the events whose ledger row says that they were applied. Uses the primary key."""
-        return {found for found, outcome in self.outcomes(connection, ids).items() if outcome == "applied"}
-
-    def outcomes(self, connection: Connection, ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, str]:
-        """What the ledger says of the events that it has a row of. Uses the primary key."""
-        rows = _execute(connection, self._outcomes, (self.consumer, _array(ids)))
-        return {uuid.UUID(found): outcome for found, outcome in rows}
-
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
         """Say in the ledger rows (inserted by this transaction) how the events ended, if not ``applied``."""
         _execute(connection, self._mark, (outcome, self.consumer, _array(ids)))
-
-    def forget(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
-        """Delete the rows of events that were not processed after all. Uses the primary key."""
-        _execute(connection, self._forget, (self.consumer, _array(ids)))
 
     def lock_versions(
         self, connection: Connection, entities: Iterable[Entity], patience_seconds: float = _PATIENCE_SECONDS
@@ -569,11 +611,6 @@ class Ledger:
         """As `claim`, of events whose rows of message_failures we have locked: fresh is what waited, or is not known."""
         return self._claimed(connection, self._retake, ids, patience_seconds)
 
-    def leased(self, connection: Connection, waiting: Sequence[Waiting]) -> bool:
-        """Whether any of these is leased to us still: if so, no transaction of ours has ended its waiting."""
-        row = _execute(connection, self._leased, ([row.id for row in waiting], waiting[0].lease)).fetchone()
-        return bool(row and row[0])
-
     def wait(self, connection: Connection, waits: Sequence[Wait]) -> None:
         """Let events wait, or wait on, whose ledger rows this transaction has claimed."""
         for wait in waits:
@@ -627,9 +664,20 @@ class Ledger:
         return int(row[0]) if row else 0
 
     @staticmethod
-    def set_time_zone(connection: Connection, name: str) -> None:
-        """Until the transaction ends, or it is set again."""
-        _execute(connection, "SELECT set_config('TimeZone', %s, true)", (name,))
+    def set_local(connection: Connection, name: str, value: str) -> None:
+        """Change a setting until the transaction ends."""
+        _execute(connection, "SELECT set_config(%s, %s, true)", (name, value))
+
+    @staticmethod
+    def identify(connection: Connection) -> tuple[str, str]:
+        """Return a value that identifies the running server and the database, and the connection's search path."""
+        query = """
+            SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database(),
+                   current_setting('search_path')
+        """
+        with connection.transaction():
+            [(identity, search_path)] = _execute(connection, query)
+        return identity, search_path
 
     @staticmethod
     def session_is_changed(connection: Connection) -> bool:

@@ -1,4 +1,4 @@
-"""How much a worker takes at a time: into one read, and into one transaction, by how large and how quick the last was."""
+"""How much a worker takes at a time: into one read, and into one group, by how large and how quick the last was."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Final
 
-from consumer.work import Item
+from consumer.processing.outcomes import Item
 from outbox.transport import Delivery
 
-#: The handlers that are called with one event take about so long at most in one transaction, by their pace in the last one.
+#: The handlers that are called with one event take about so long at most in one group, by their pace in the last one.
 _BATCH_SECONDS = 0.5
-#: When they take so long nonetheless, it is committed with what has run until then; a job that has not started goes back to others.
+#: When they take so long nonetheless, the finished part is acknowledged; a job that has not started goes back to others.
 _OVERRUN_SECONDS = 1.0
 #: Jobs that are claimed at once take about this long together, by the mean of late.
 _PREFETCH_SECONDS = 0.1
@@ -30,14 +30,14 @@ class Pace:
     """Of one worker.
 
     Args:
-        most: deliveries in one transaction, and in one read of a stream, whatever they are like.
+        most: deliveries in one group, and in one read of a stream, whatever they are like.
         streams: how many are read at a time.
         careful: another process has just died of what may come now.
         jobs: it reads queues, where others can have what is not read.
 
     Attributes:
         count: how many deliveries to ask of each stream for.
-        quick: so many are run in the time for one transaction.
+        quick: so many are run in the time for one group.
     """
 
     def __init__(self, most: int, streams: int, *, careful: bool, jobs: bool) -> None:
@@ -46,24 +46,24 @@ class Pace:
         self.count = 1 if jobs else min(_FIRST_COUNT, most)
         self.quick = most
         self._job_seconds = 0.0  # mean of late; 0: not known
-        self._began: float | None = None  # the first handler in the transaction that is called with one event
+        self._began: float | None = None  # the first handler in the group that is called with one event
         self._has_run = False  # something of it
         self._patient = False  # however long it takes
 
     @property
     def batch(self) -> int:
-        """How many deliveries to put into one transaction."""
+        """How many deliveries to put into one group."""
         return min(self._trusted, self.quick)
 
     def has_read(self, found: Sequence[Delivery]) -> None:
         """See how many to ask for the next time."""
         if size := bytes_of(found):
             room = READ_BYTES * len(found) // size // self._streams
-            # No more than go into a few transactions: what would wait here for long, others can have.
+            # No more than go into a few groups: what would wait here for long, others can have.
             self.count = max(1, min(room, 4 * self.count, self._trusted, 4 * self.quick))
 
     def begin(self) -> None:
-        """A transaction begins."""
+        """A group begins."""
         self._began, self._has_run = None, False
 
     def calls(self, items: Sequence[Item]) -> None:
@@ -77,13 +77,13 @@ class Pace:
 
     @property
     def is_overrun(self) -> bool:
-        """Whether no more is to be started in this transaction: locks are not held for ever, and of jobs others are to have the rest."""
+        """Whether no more is to be started in this group: acknowledgements are not delayed for long, and of jobs others are to have the rest."""
         if self._began is None or not self._has_run or self._patient:
             return False
         return time.monotonic() >= self._began + _OVERRUN_SECONDS
 
     def end(self, items: Sequence[Item], handler_seconds: float) -> None:
-        """What has become of a transaction's items, and how long the handlers took that are called with one event.
+        """What has become of a group's items, and how long the handlers took that are called with one event.
 
         What it costs besides, and a call with many events, would only come more often if there were fewer in each."""
         ended = [item for item in items if item.outcome is not None]

@@ -208,6 +208,14 @@ def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
         raise SettingsError(f"{_shown(kind)} cannot be the type of a payload: {error}") from error
 
 
+def session_annotation(function: Callable[..., object]) -> Any:
+    """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
+    try:
+        return _resolved(function, list(_signature(function).parameters.values())[1])
+    except (TypeError, ValueError, IndexError, SettingsError):
+        return None
+
+
 def _is_payload(kind: type) -> bool:
     return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or _is_pydantics(kind)
 

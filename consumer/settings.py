@@ -41,11 +41,13 @@ class ConsumerSettings(Settings):
 
     # --- Reading
 
-    #: Most deliveries in one transaction, and in one read of each stream (fewer where those before were large: 16 MiB
-    #: in all are wanted at once); what was read beyond one transaction waits for the next. Where handlers take long, a
-    #: transaction has as many as take about half a second. Of jobs (docs/how-to/jobs.md) so many as take about 100 ms.
-    #: Default 2000.
+    #: Maximum deliveries per read of each stream, per acknowledgement and per `on_batch` call. The worker takes fewer
+    #: to stay within about 16 MiB and half a second of handler time (100 ms for jobs). Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
+    #: Whether every commit waits for the disk. Otherwise events that are read together share a flush before they are
+    #: acknowledged, and a PostgreSQL crash can undo and repeat the last 50 ms of handler calls. Each event takes effect
+    #: once either way. Default: true for jobs, false for events.
+    durable_commits: bool | None = None
     #: Longest wait for new entries in one read, in seconds; also how soon SIGTERM is noticed when idle, so that more
     #: than a second counts as one. Default 1.
     block_seconds: float = Field(default=1.0, gt=0, le=30)

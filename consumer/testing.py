@@ -1,6 +1,6 @@
 """Run a consumer's handlers without any server: each event twice, in another order every time, in milliseconds.
 
-What is decided about an event is decided by `consumer.work`, as in production: only the ledger is in memory here, and failures
+What is decided about an event is decided by `consumer.processing`, as in production: only the ledger is in memory here, and failures
 are tried again at once. What is not here is PostgreSQL itself, and what two processes do to each other; for that there are the
 pytest fixtures (docs/how-to/testing.md).
 """
@@ -15,7 +15,7 @@ import sqlite3
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
@@ -23,17 +23,22 @@ from typing import Any, cast
 
 import psycopg
 import sqlalchemy
-from psycopg.pq import TransactionStatus
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from consumer.calls import execute
 from consumer.handlers import Consumer, Execute, Registered
-from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Wait, Waiting
+from consumer.ledger import DeadLetter, Entity, Ledger, Wait, Waiting
 from consumer.payloads import Payload
-from consumer.process import Processor
+from consumer.processing.bookkeeping import Bookkeeper, LockWait
+from consumer.processing.django_orm import AliasFinder
 from consumer.processing.errors import brief
-from consumer.work import Item, Outcome, Work
+from consumer.processing.guard import ENDED
+from consumer.processing.invocation import Invocation, check_thread, execute
+from consumer.processing.outcomes import Item, Limits, Outcome
+from consumer.processing.outcomes import decode as decode_item
+from consumer.processing.reporting import Reporter
+from consumer.processing.runner import Callbacks, Runner
+from consumer.processing.transactions import Transactions
 from outbox.envelope import (
     LIFO,
     PRIORITY,
@@ -47,7 +52,7 @@ from outbox.envelope import (
     is_queue,
     wire,
 )
-from outbox.errors import SettingsError
+from outbox.errors import HandlerMisuse, SettingsError
 from outbox.transport import Delivery
 
 _SEEDS = 2**32
@@ -153,7 +158,10 @@ class Rehearsal:
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
         self._consumer = consumer
-        self._processor = _Processor(consumer, session or (lambda: None))
+        self._ledger = _MemoryLedger()
+        self._transactions = _SessionTransactions(session or (lambda: None), self._ledger)
+        self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), Limits(), LockWait(0))
+        self._reporter = _ResultReporter(consumer, Limits())
         self._receipts = 0
 
     def deliver(
@@ -177,7 +185,7 @@ class Rehearsal:
         if shuffled:
             print(f"consumer.testing: the order is that of seed={result.seed}")  # pytest shows it where a test fails
             dice.shuffle(left)
-        self._processor.result = result
+        self._reporter.result, self._transactions.committed_events = result, result.recorded
         self._run_waiting(self._ledger.wake_types(self._consumer), tried := Counter[int]())
         while left:
             size = dice.randint(1, len(left)) if shuffled else len(left)
@@ -190,10 +198,6 @@ class Rehearsal:
         if strict:
             _refuse_failures(result)
         return result
-
-    @property
-    def _ledger(self) -> _MemoryLedger:
-        return self._processor.memory
 
     def _delivery(self, event: Event) -> Delivery:
         self._receipts += 1
@@ -218,59 +222,38 @@ class Rehearsal:
             self._process(rows)
 
     def _process(self, deliveries: Sequence[Delivery]) -> None:
-        if Outcome.HELD in self._processor.process(deliveries):
+        check_thread(self._consumer)
+        items = [decode_item(delivery, self._consumer, Limits()) for delivery in deliveries]
+        transactions = cast(Transactions, self._transactions)
+        Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
+        self._reporter.add_to_result(items)
+        if any(item.outcome is Outcome.HELD for item in items):
             raise AssertionError(
                 "the session's transactions fail, so that not even a failure can be written down; see the log"
             )
 
 
-class _Processor(Processor):
-    """The consumer's own, with another place for its transactions."""
+class _ResultReporter(Reporter):
+    """Adds outcomes and errors to the `Result`, besides logging them."""
 
-    def __init__(self, consumer: Consumer, session: Callable[[], Any]) -> None:
-        super().__init__(consumer, cast(sqlalchemy.Engine, None))
-        self._session = session
-        self.memory = _MemoryLedger()
-        self.result = Result(0)
+    result: Result
 
-    def _transact_once(self, items: Sequence[Item], progress: Callable[[], None], lenient: bool) -> None:
-        before, handlers = self.memory.copied(), [item.handler for item in items]
-        stage = _Stage(self._session())
-        work = Work(
-            items, self._consumer, cast(Ledger, self.memory), self._limits, stage.connection, cast(Connection, stage),
-            self._patience_seconds, progress, self._starting, overdue=lambda items, raw: None, lenient=lenient,
-        )  # fmt: skip
-        try:
-            for item in items:
-                item.handler = item.handler and stage.adapted(item.handler)
-            with stage.recording():
-                work.apply(stage.begun)
-            stage.session.commit()
-        except BaseException:
-            stage.session.rollback()
-            self.memory = before
-            raise
-        finally:
-            for item, handler in zip(items, handlers, strict=True):
-                item.handler = handler
-        self.result.recorded += stage.recorded
+    def hook_failed(self, item: Item, error: Exception) -> None:
+        super().hook_failed(item, error)
+        assert item.event is not None
+        self.result.failures.append(Failed(item.event, error, 1))
 
-    def _look_up(self, items: Sequence[Item]) -> None:
-        """There is no queue that is to know it."""
-
-    def _tell(self, items: Sequence[Item]) -> None:
-        """Note what was committed."""
-        super()._tell(items)
+    def add_to_result(self, items: Sequence[Item]) -> None:
         for item in items:
             assert item.event is not None
             self.result.note(item.event, str(item.outcome))
             if item.failure:
                 tries = item.waiting.tries if item.waiting else 0
                 self.result.failures.append(Failed(item.event, item.failure.error, tries + 1))
-            if item.outcome is Outcome.APPLIED and item.returned.json:
-                self.result.returned[item.event.id] = decode_json(item.returned.json)
-            if item.outcome is Outcome.DEAD and item.grave:
-                self.result.dead.append(Unfinished(item.event, item.grave.reason, item.grave.error))
+            if item.outcome is Outcome.APPLIED and item.result.json:
+                self.result.returned[item.event.id] = decode_json(item.result.json)
+            if item.outcome is Outcome.DEAD and item.dead_letter:
+                self.result.dead.append(Unfinished(item.event, item.dead_letter.reason, item.dead_letter.error))
 
 
 @cache
@@ -279,41 +262,101 @@ def _nowhere() -> sqlalchemy.Engine:
     return sqlalchemy.create_engine("sqlite://")
 
 
-class _Stage:
-    """What stands for PostgreSQL in one transaction: the user's Session, or whatever else handlers are to get.
+class _SessionTransactions:
+    """Replaces `Transactions`: each transaction is a savepoint in the test's Session, plus the ledger in memory."""
 
-    To `consumer.work` it is a psycopg connection, as far as it looks at one.
-    """
+    is_connected, is_reused = True, False
 
-    closed = broken = False
+    def __init__(self, factory: Callable[[], Any], ledger: _MemoryLedger) -> None:
+        self._factory, self._ledger = factory, ledger
+        self._alias_finder = AliasFinder()
+        self._listeners = ExitStack()
+        self._snapshot: dict[str, Any] | None = None  # the ledger at BEGIN, while a transaction is open
+        self._unreleased: SessionTransaction | None = None
+        self.committed_events: list[Event] = []
 
-    def __init__(self, given: Any) -> None:
+    def begin(self, _unit: object) -> None:
+        self.close()
+        given = self._factory()
         given = given() if isinstance(given, scoped_session) else given
         if type(given).__name__.startswith("Async"):
             raise SettingsError(
                 "session: must make a Session, not an AsyncSession; async handlers get one that is over it"
             )
         self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
-        self.session: Session = Session(_nowhere()) if self._is_stand_in else given
+        self._session: Session = Session(_nowhere()) if self._is_stand_in else given
+        self._has_own_work = self._session.in_transaction()
         self.recorded: list[Event] = []
-        self._savepoints = 0
         try:
-            self.session.flush()
-            self.connection = self.session.connection()
+            self._session.flush()
+            self.connection = self._session.connection()
         except sqlalchemy.exc.SQLAlchemyError as error:
             raise SettingsError(f"session: it cannot begin a transaction: {brief(error)}") from error
-        self.begun = cast(sqlalchemy.RootTransaction, self.connection.get_transaction())
-        self._driver = self.connection.connection.driver_connection
-        if isinstance(self._driver, sqlite3.Connection) and not self._driver.in_transaction:
-            self.connection.exec_driver_sql("BEGIN")  # or the first savepoint's release would be a commit
+        self.raw: Any = self.connection.connection.driver_connection
+        if isinstance(self.raw, sqlite3.Connection) and not self.raw.in_transaction:
+            self.connection.exec_driver_sql("BEGIN")  # otherwise releasing the savepoint would commit
+        # A handler's rollback ends the inner savepoint; the outer one also covers anything that it does afterwards.
+        self._savepoint = self.connection.begin_nested()
+        self.connection.begin_nested()
+        self._snapshot = self._ledger.snapshot()
+        self._listeners.enter_context(self._recording())
 
-    def adapted(self, handler: Registered) -> Registered:
-        """The handler, called with what it is to get."""
-        if not self._is_stand_in and not handler.raw:
+    def invocation(self, handler: Registered) -> Invocation:
+        django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
+        return Invocation(self._adapted(handler), self.connection, self.raw, django)
+
+    def commit(self, *_: object, **__: object) -> None:
+        if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):
+            raise HandlerMisuse(ENDED)
+        self._end(commit=True)
+        self._snapshot = None
+        self.committed_events += self.recorded
+
+    def rollback(self) -> None:
+        if self._snapshot is not None:
+            vars(self._ledger).update(self._snapshot)
+            self._snapshot = None
+            try:
+                if not self._savepoint.is_active:
+                    raise HandlerMisuse(ENDED)
+                self._end(commit=False)
+            except Exception:
+                self._listeners.close()
+                self._session.rollback()
+
+    def after_transaction(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def barrier(self, _ids: object) -> Mapping[uuid.UUID, str]:
+        return self._ledger.outcomes
+
+    def _end(self, *, commit: bool) -> None:
+        self._listeners.close()
+        while self._savepoint.is_active and (savepoint := self.connection.get_nested_transaction()):
+            (savepoint.commit if commit else savepoint.rollback)()
+        if self._has_own_work or self._session.bind is self.connection:
+            self._session.commit()
+        else:  # bypass the test's Session, whose commit would run the application's hooks a second time
+            self.connection.connection.commit()
+            self._unreleased = self._session.get_transaction()
+
+    def close(self) -> None:
+        """Release the Session's connection, which after-commit hooks may have needed until now."""
+        self.rollback()
+        if self._unreleased is not None:
+            self._unreleased.close()
+            self._session.expire_all()
+            self._unreleased = None
+
+    disconnect = close
+
+    def _adapted(self, handler: Registered) -> Registered:
+        """Return the handler, wrapped to receive the stand-in if there is one."""
+        if not self._is_stand_in:
+            if handler.raw and not isinstance(self.raw, psycopg.Connection):
+                raise SettingsError("a handler with raw=True needs a session over psycopg, or a stand-in of yours")
             return handler
-        given: Any = self._stand_in if self._is_stand_in else self._driver
-        if handler.raw and not self._is_stand_in and not isinstance(given, psycopg.Connection):
-            raise SettingsError("a handler with raw=True needs a session over psycopg, or a stand-in of yours")
+        given = self._stand_in
 
         def function(event: Any, _: object) -> object:
             result = handler.function(event, given)
@@ -324,37 +367,8 @@ class _Stage:
 
         return replace(handler, function=function)
 
-    @property
-    def info(self) -> _Stage:
-        return self
-
-    pgconn = info
-
-    @property
-    def transaction_status(self) -> TransactionStatus:
-        if isinstance(self._driver, psycopg.Connection):
-            return self._driver.info.transaction_status
-        if isinstance(self._driver, sqlite3.Connection) and not self._driver.in_transaction:
-            return TransactionStatus.IDLE
-        return TransactionStatus.INTRANS
-
     @contextmanager
-    def transaction(self) -> Iterator[None]:
-        """A savepoint."""
-        self._savepoints += 1
-        name, recorded = f"rehearsal_{self._savepoints}", len(self.recorded)
-        self.connection.exec_driver_sql(f"SAVEPOINT {name}")
-        try:
-            yield
-        except BaseException:
-            del self.recorded[recorded:]
-            if self.transaction_status != TransactionStatus.IDLE:
-                self.connection.exec_driver_sql(f"ROLLBACK TO SAVEPOINT {name}")
-            raise
-        self.connection.exec_driver_sql(f"RELEASE SAVEPOINT {name}")
-
-    @contextmanager
-    def recording(self) -> Iterator[None]:
+    def _recording(self) -> Iterator[None]:
         """See what is recorded; where there is no outbox, since it is another database, that is all that happens."""
 
         def seen(connection: Any, statement: Any, several: Any, parameters: Any, options: Any) -> Any:
@@ -408,7 +422,7 @@ def _event(row: dict[str, Any]) -> Event:
 
 
 class _MemoryLedger:
-    """`consumer.ledger.Ledger`, as far as `consumer.work` uses it, for one process that is alone."""
+    """`consumer.ledger.Ledger`, as far as `consumer.processing` uses it, for one process that is alone."""
 
     def __init__(self) -> None:
         self.outcomes: dict[uuid.UUID, str] = {}
@@ -418,12 +432,9 @@ class _MemoryLedger:
         self.woken: set[int] = set()
         self._ids = itertools.count(1)
 
-    def copied(self) -> _MemoryLedger:
-        """One that is as this one is now, whatever becomes of this one."""
-        copy = _MemoryLedger()
-        for name, value in vars(self).items():
-            setattr(copy, name, value if name == "_ids" else value.copy())
-        return copy
+    def snapshot(self) -> dict[str, Any]:
+        """Return a copy of the attributes that a rollback restores."""
+        return {name: value.copy() for name, value in vars(self).items() if name != "_ids"}
 
     def wake_types(self, consumer: Consumer) -> list[int]:
         """What waits for a handler that there is by now."""
@@ -431,12 +442,6 @@ class _MemoryLedger:
             number for number, wait in self.waits.items()
             if wait.reason == "no_handler" and wait.event and consumer.handler(wait.event.type)
         ]  # fmt: skip
-
-    def tag(self, _: object) -> None:
-        return None  # a handler's own COMMIT is told by the driver's state
-
-    def session_is_changed(self, _: object) -> bool:
-        return False
 
     def claim(self, _: object, ids: Iterable[uuid.UUID], _patience: float) -> set[uuid.UUID]:
         fresh = set(ids) - self.outcomes.keys()
@@ -467,10 +472,6 @@ class _MemoryLedger:
 
     def mark(self, _: object, ids: Iterable[uuid.UUID], outcome: str) -> None:
         self.outcomes |= dict.fromkeys(ids, outcome)
-
-    def forget(self, _: object, ids: Iterable[uuid.UUID]) -> None:
-        for event_id in ids:
-            self.outcomes.pop(event_id, None)
 
     def wait(self, _: object, waits: Sequence[Wait]) -> None:
         for wait in waits:

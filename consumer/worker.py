@@ -22,7 +22,6 @@ from typing import Any, Literal
 import psycopg
 import sqlalchemy
 
-from consumer import calls
 from consumer.ahead import Ahead
 from consumer.claims import Claims, Recovery
 from consumer.handlers import Consumer
@@ -30,10 +29,12 @@ from consumer.inheritance import SUSPECT_AFTER, Estate, settle, tell_ended
 from consumer.ledger import Ledger, Waiting
 from consumer.notes import Note, Will
 from consumer.pace import READ_BYTES, Pace, bytes_of
-from consumer.process import Outcome, Processor, driver_connection
-from consumer.processing.errors import brief, let_go
+from consumer.processing.errors import brief, clear_tracebacks
+from consumer.processing.invocation import close_thread
+from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Limits, Outcome
+from consumer.processing.processor import Processor
+from consumer.processing.transactions import driver_connection
 from consumer.settings import ConsumerSettings
-from consumer.work import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Limits
 from outbox import schema as schemas
 from outbox.errors import (
     DatabaseUnavailable,
@@ -152,7 +153,15 @@ class Worker:
         self._lease_suspects_due = time.monotonic() + _SUSPECTS_SECONDS
         self._idle = False  # there was nothing new the last time
         self._wills_due, self._wills_seen = 0.0, False
-        self._processor = Processor(consumer, self._engine, settings.schema_name, patience, limits, self._starting)
+        self._processor = Processor(
+            consumer,
+            self._engine,
+            settings.schema_name,
+            patience,
+            limits,
+            self._starting,
+            durable_commits=settings.durable_commits,
+        )
         self._ledger = Ledger(consumer.name, settings.schema_name)
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self._note.begin(self._name)
@@ -259,7 +268,7 @@ class Worker:
             DatabaseUnavailable: PostgreSQL failed.
         """
         self._claims.close()
-        self._processor.cut()
+        self._processor.abort()
         self._give_back(self._holding())
 
     def close(self) -> None:
@@ -267,7 +276,7 @@ class Worker:
         if os.getpid() != self._process_id:
             return
         self._claims.close()
-        self._processor.tell_more(at_once=True)
+        self._processor.reporter.summarize(immediately=True)
         try:
             if not self._away:  # or the end would wait for one more time-out
                 self._hand_back()
@@ -276,7 +285,7 @@ class Worker:
         with self._closing:  # not while another thread is at it
             self._closed = True
         self._transport.close()
-        calls.close()
+        close_thread()
         if self._own_engine:
             self._engine.dispose()
 
@@ -354,7 +363,7 @@ class Worker:
             raise
 
     def _round(self) -> Counter[Outcome]:
-        self._processor.tell_more()
+        self._processor.reporter.summarize()
         self._reclaim()
         if self._stopping.is_set():
             return Counter()
@@ -424,7 +433,7 @@ class Worker:
         return []
 
     def _process(self) -> Counter[Outcome]:
-        """Process as much of what is at hand (a batch of each stream, maybe) as goes into one transaction."""
+        """Process and acknowledge one group of the fetched deliveries."""
         started = time.monotonic()
         most = self._pace.batch
         batch, rest = self._at_hand[:most], self._at_hand[most:]
@@ -445,7 +454,7 @@ class Worker:
         self._unacknowledged = [item for item in read if item.outcome not in (None, HELD)]
         for item in items:
             if item.failure:  # it is written down, and told
-                let_go(item.failure.error)
+                clear_tracebacks(item.failure.error)
         counts = Counter(item.outcome for item in items if item.outcome is not None)
         seconds = time.monotonic() - started
         if counts[APPLIED] and not self._has_applied:  # that it works is said once
@@ -646,7 +655,9 @@ class Worker:
         if time.monotonic() >= self._troubles_due:
             self._troubles_due = time.monotonic() + _TROUBLES_SECONDS
             limit = settings.dead_letter_limit
-            dead, waiting = self._processor.troubles(settings.dead_letter_window_seconds, limit, settings.max_waiting)
+            dead, waiting = self._processor.count_failures(
+                settings.dead_letter_window_seconds, limit, settings.max_waiting
+            )
             before = self._too_many_dead, self._too_many_waiting
             self._too_many_dead, self._too_many_waiting = 0 < limit <= dead, waiting >= settings.max_waiting
             self._tell_troubles(before)

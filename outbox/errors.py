@@ -212,9 +212,9 @@ class DatabaseUnavailable(OutboxError):
 
 
 class HandlerMisuse(OutboxError):
-    """A handler ended the transaction it was given (commit, rollback or close); its work is rolled back.
+    """A handler rolled back, aborted or closed its transaction, or left work unfinished; the event is retried.
 
-    To do: remove the call from the handler: the worker commits when it returns.
+    To do: put work that may fail in a savepoint (`session.begin_nested()`); the message names the exact cause.
     """
 
 

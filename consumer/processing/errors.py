@@ -1,4 +1,4 @@
-"""Whom an error is blamed on, by its SQLSTATE; and what of it may be shown."""
+"""Classify errors by SQLSTATE, and describe them without row values or credentials."""
 
 from __future__ import annotations
 
@@ -11,138 +11,139 @@ from typing import Final
 import psycopg
 import sqlalchemy
 
+from outbox.errors import DatabaseUnavailable
 from outbox.redaction import redact
 from outbox.retry import database_away
 
-#: PostgreSQL gave the transaction up for the sake of another: deadlock, serialization failure. Worth trying again at once.
-_GIVEN_UP: Final = "40"
-#: Classes of SQLSTATEs that say something about the values in a statement.
-_VALUES: Final = ("22", "23", "54")
-#: Of the resource class (53), but about one query: it wants more temporary files than it may have.
-_QUERY_LIMIT: Final = "53400"
-READ_ONLY: Final = "25006"
-#: What the ledger's own statements fail with when a handler has made the transaction read-only, or has set another role.
-CHANGED: Final = frozenset({READ_ONLY, "42501"})
-#: A wait for a lock, or a statement, took too long.
+DATABASE_ERRORS: Final = (psycopg.Error, sqlalchemy.exc.SQLAlchemyError)
 LOCK_TIMEOUT: Final = "55P03"
-WAITED: Final = frozenset({LOCK_TIMEOUT, "57014"})
-#: Whose code a user does not look for a mistake in: Python's, and ours.
-_OTHERS: Final = sys.stdlib_module_names | {"consumer", "outbox"}
+_QUERY_CANCELED: Final = "57014"
+#: Deadlock or serialization failure; a prepared statement that psycopg has deallocated.
+_RERUNNABLE: Final = ("40", "26000")
+#: SQLSTATE classes that concern the values in a statement.
+_VALUES: Final = ("22", "23", "54")
+#: In the resource class (53), but caused by one query: it exceeded temp_file_limit.
+_QUERY_LIMIT: Final = "53400"
+_LIBRARY_PACKAGES: Final = sys.stdlib_module_names | {"consumer", "outbox"}
 
 
 def _original(error: BaseException | None) -> BaseException | None:
-    """The driver's error in SQLAlchemy's."""
+    """Unwrap the driver's error from SQLAlchemy's or Django's."""
+    if type(error).__module__ == "django.db.utils" and error and isinstance(error.__cause__, psycopg.Error):
+        return error.__cause__
     return (error.orig or error) if isinstance(error, sqlalchemy.exc.StatementError) else error
 
 
-def sqlstate(error: BaseException | None) -> str | None:
-    """The error's SQLSTATE; None where it has none."""
+def _is_database_error(error: BaseException) -> bool:
+    return isinstance(error, DATABASE_ERRORS) or _original(error) is not error
+
+
+def as_sqlalchemy(error: psycopg.Error) -> Exception:
+    """Wrap a driver error as SQLAlchemy would have."""
+    names = (kind.__name__ for kind in type(error).__mro__)
+    wrapper = next(filter(None, (getattr(sqlalchemy.exc, name, None) for name in names)), sqlalchemy.exc.DBAPIError)
+    return wrapper(None, None, error)
+
+
+def unavailable(error: BaseException) -> DatabaseUnavailable:
+    return DatabaseUnavailable(f"PostgreSQL: {brief(error)}")
+
+
+def sqlstate(error: BaseException | None) -> str:
+    """Return the error's SQLSTATE, or an empty string."""
     try:
         state = getattr(_original(error), "sqlstate", None)
-    except Exception:  # of a class of the handler's
-        return None
-    return state if isinstance(state, str) else None
+    except Exception:  # a property of the handler's own class
+        return ""
+    return state if isinstance(state, str) else ""
 
 
-def given_up(error: BaseException | None) -> bool:
-    """Whether the transaction can succeed if it is simply run again."""
-    return (sqlstate(error) or "").startswith(_GIVEN_UP)
+def can_rerun(error: BaseException) -> bool:
+    """Whether an immediate retry of the transaction is likely to succeed."""
+    return sqlstate(error).startswith(_RERUNNABLE)
 
 
-def away(error: BaseException, ours: bool) -> bool:
-    """Whether an error says that PostgreSQL cannot work now, and nothing about an event; the connection is still open.
+def timed_out(error: BaseException) -> bool:
+    return sqlstate(error) in (LOCK_TIMEOUT, _QUERY_CANCELED)
 
-    Args:
-        ours: whether the statement was the ledger's; otherwise a handler's, or the COMMIT with what is deferred to it.
-    """
-    original = _original(error)
-    if not isinstance(original, psycopg.Error):
-        return False
-    if ours:  # time-outs, rights, a table that is gone: no event's fault, unless the values are refused
-        return not (original.sqlstate or "").startswith(_VALUES)
-    # Without a SQLSTATE it is the handler's mistake with the driver, or a connection of its own to somewhere else.
-    return original.sqlstate not in (None, _QUERY_LIMIT) and database_away(original)
+
+def is_ledger_outage(error: BaseException) -> bool:
+    """Whether a ledger statement failed for a reason other than the event's values, such as a missing table."""
+    return isinstance(_original(error), psycopg.Error) and not sqlstate(error).startswith(_VALUES)
 
 
 def ends_session(error: BaseException) -> bool:
-    """Whether the connection is as good as lost: an operator or the server ends it, and may not have done so yet."""
-    return (sqlstate(error) or "").startswith("57P")
+    """Whether the server is closing the connection."""
+    return sqlstate(error).startswith("57P")
 
 
-def innocent(error: BaseException) -> bool:
-    """Whether a handler's error says nothing about its event, so that it is tried again without end: a transaction that was
-    given up, a lock that was not to be had, a server that cannot work, a prepared statement that a migration has outdated
-    (the rollback forgets it)."""
-    return given_up(error) or sqlstate(error) == LOCK_TIMEOUT or away(error, ours=False) or _outdated(error)
+def is_transient(error: BaseException) -> bool:
+    """Whether a handler's error is unrelated to its event, and so does not count as an attempt."""
+    original, state = _original(error), sqlstate(error)
+    if can_rerun(error) or state == LOCK_TIMEOUT or isinstance(error, DatabaseUnavailable):
+        return True
+    if isinstance(original, psycopg.errors.FeatureNotSupported):
+        # A migration changed a prepared statement's columns. The SQLSTATE is too broad, and the message is localized.
+        return original.diag.source_function == "RevalidateCachedQuery"
+    # Without a SQLSTATE, the handler misused the driver or failed to reach some other database.
+    return state not in ("", _QUERY_LIMIT) and database_away(original)
 
 
-def _outdated(error: BaseException) -> bool:
-    """Whether a prepared statement has other columns now. Its SQLSTATE says less, and its words are translated."""
-    original = _original(error)
-    return isinstance(original, psycopg.errors.FeatureNotSupported) and (
-        original.diag.source_function == "RevalidateCachedQuery"
-    )
-
-
-def may_be_the_sessions(error: BaseException, ours: bool) -> bool:
-    """Whether an error may come from what a handler set for the session (its role, a time-out, read-only, the encoding),
-    so that another connection may be spared it."""
+def may_be_caused_by_settings(error: BaseException) -> bool:
+    """Whether a session setting, such as a role, time-out or search path, could explain a handler's error."""
     state = sqlstate(error)
-    if ours:
-        return isinstance(error, Exception) and state != LOCK_TIMEOUT
-    return state is not None and not state.startswith((*_VALUES, "P0"))  # P0: raised by PL/pgSQL on purpose
+    return bool(state) and not state.startswith((*_VALUES, "P0"))  # P0: raised deliberately in PL/pgSQL
 
 
-def let_go(error: BaseException) -> None:
-    """Forget the frames that an error came through, and those of the errors behind it. A frame that keeps the error is kept by it, too, with
-    all that it worked on, until Python looks for garbage: a batch of events, maybe."""
+def clear_tracebacks(error: BaseException) -> None:
+    """Drop the tracebacks of an error and its chain. Their reference cycles would keep a whole batch in memory."""
     left, seen = [error], set[int]()
     while left:
         one = left.pop()
         if id(one) not in seen:
             seen.add(id(one))
-            with suppress(Exception):  # a frozen dataclass, say
+            with suppress(Exception):  # frozen dataclasses reject assignment
                 one.__traceback__ = None
             left += [behind for behind in (one.__cause__, one.__context__) if behind is not None]
             if isinstance(one, BaseExceptionGroup):
                 left += one.exceptions
 
 
-def named(error: BaseException) -> str:
-    """The class of the error, of the driver's where SQLAlchemy has wrapped it."""
+def class_name(error: BaseException) -> str:
+    """Return the name of the error's class, or of the driver error that it wraps."""
     return storable(type(_original(error)).__qualname__)
 
 
 def brief(error: BaseException) -> str:
-    """The error in one line, without passwords, and without the values that PostgreSQL's details and SQLAlchemy's parameters hold."""
+    """Describe the error in one line, without passwords, row values or statement parameters."""
     return storable(f"{type(_original(error)).__name__}: {redact(' '.join(_text(error).split()))[:500]}")
 
 
-def place(error: BaseException, module: str) -> str:
-    """Where the user's own code was when the error came, as in ``till.py:14 in sell``; empty: it was not there.
+def location(error: BaseException, module: str) -> str:
+    """Return the innermost place in the user's code, such as ``till.py:14 in sell``, or an empty string.
 
     Args:
-        module: the handler's; all of its package is the user's own, also where it is installed.
+        module: The handler's module. Its whole package counts as user code, even in site-packages.
     """
     found = ""
-    with suppress(Exception):  # of a class of the handler's
+    with suppress(Exception):  # the handler's own class may raise anything
         for frame, line in walk_tb(error.__traceback__):
             code, package = frame.f_code, str(frame.f_globals.get("__name__")).partition(".")[0]
-            installed = package in _OTHERS or "-packages" in code.co_filename
+            installed = package in _LIBRARY_PACKAGES or "-packages" in code.co_filename
             if not code.co_filename.startswith("<") and (package == module.partition(".")[0] or not installed):
                 found = storable(f"{PurePath(code.co_filename).name}:{line} in {code.co_name}")
     return found
 
 
 def storable(text: str) -> str:
-    """Text as PostgreSQL can have it: NUL and lone surrogates (of a file's name, say) as escapes."""
+    """Escape NUL and lone surrogates, which PostgreSQL cannot store as text."""
     return text.replace("\x00", "\\x00").encode("utf-8", "backslashreplace").decode()
 
 
 def _text(error: BaseException) -> str:
     original = _original(error)
     if isinstance(original, psycopg.Error) and original.sqlstate:
-        if original.sqlstate.startswith("22"):  # of data: the message itself quotes the value
+        if original.sqlstate.startswith("22"):  # data exception: the message quotes the value
             return f"SQLSTATE {original.sqlstate}"
         return original.diag.message_primary or f"SQLSTATE {original.sqlstate}"
     if original is not error and not isinstance(original, psycopg.Error):
@@ -159,15 +160,14 @@ def _text(error: BaseException) -> str:
 
 
 def presentable(error: BaseException) -> BaseException:
-    """The error as a traceback may show it: databases' errors in its chain are replaced by such as have no values, and one whose
-    text cannot be written by one that can."""
+    """Return the error in a form that is safe to log: printable, and with no values in chained database errors."""
     try:
         str(error).encode()
     except KeyboardInterrupt:
         raise
     except BaseException:  # lone surrogates, or whatever its class does
         return RuntimeError(brief(error)).with_traceback(error.__traceback__)
-    if isinstance(error, psycopg.Error | sqlalchemy.exc.SQLAlchemyError):
+    if _is_database_error(error):
         original = _original(error)
         shown: Exception = RuntimeError(brief(error))
         if isinstance(original, psycopg.Error):
@@ -177,10 +177,10 @@ def presentable(error: BaseException) -> BaseException:
     while (behind := link.__cause__ or (None if link.__suppress_context__ else link.__context__)) is not None:
         if id(behind) in seen:
             break
-        if isinstance(behind, psycopg.Error | sqlalchemy.exc.SQLAlchemyError):
+        if _is_database_error(behind):
             try:
                 link.__cause__ = presentable(behind)
-            except Exception:  # a frozen dataclass, say
+            except Exception:  # frozen dataclasses reject assignment
                 return RuntimeError(brief(error)).with_traceback(error.__traceback__)
             break
         link = behind

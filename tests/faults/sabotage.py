@@ -12,13 +12,13 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from consumer.work import Item, Work
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Envelope
 from consumer.ledger import Entity, Ledger
 from consumer.settings import ConsumerSettings
-from consumer.work import Item, Work
 from consumer.worker import Worker
 from outbox import relay as relays
 from outbox.relay import Relay

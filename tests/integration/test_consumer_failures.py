@@ -23,7 +23,9 @@ from psycopg.rows import dict_row
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Order, Reject, Retry
-from consumer.process import Outcome, Processor, driver_connection
+from consumer.process import Outcome
+from consumer.processing.processor import Processor
+from consumer.processing.transactions import driver_connection
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, _worth_retrying
 from outbox import schema as schemas

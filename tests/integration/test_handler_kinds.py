@@ -28,16 +28,18 @@ import psycopg
 import pydantic
 import pytest
 import sqlalchemy
+from consumer.calls import HandlerSession
 from sqlalchemy import ForeignKey, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession, async_object_session
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 from consumer import Consumer, Envelope, Retry, calls, first_time_async
-from consumer.calls import HandlerSession
 from consumer.crew import Crew
 from consumer.notes import notes
-from consumer.process import OVERDUE, Outcome, Processor, driver_connection
+from consumer.process import Outcome
+from consumer.processing.processor import OVERDUE, Processor
+from consumer.processing.transactions import driver_connection
 from consumer.settings import ConsumerSettings
 from outbox import Event, record_async
 from outbox import schema as schemas

@@ -26,8 +26,8 @@ from consumer import Consumer, Envelope, Order, Reject, Retry, repeats
 from consumer.dead_letters import choose, requeue
 from consumer.ledger import Ledger, Operations, Selection, Waiting
 from consumer.process import Outcome, Processor
+from consumer.processing.outcomes import Limits
 from consumer.settings import ConsumerSettings
-from consumer.work import Limits
 from consumer.worker import Worker
 from outbox import schema as schemas
 from outbox.errors import DatabaseUnavailable, SettingsError

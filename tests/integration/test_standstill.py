@@ -16,12 +16,12 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy
+from consumer.work import Work
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import KEPT_BYTES, Connection, DeadLetter, Entity, Ledger
 from consumer.process import Outcome, Processor
-from consumer.work import Work
 from consumer.worker import Worker
 from outbox import schema as schemas
 from outbox.envelope import uuid7

@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer
-from consumer.work import Outcome
+from consumer.processing.outcomes import Outcome
 from outbox import Event, Job, jobs, otel, record, record_async
 from outbox.envelope import MAX_HEADERS
 from outbox.errors import TransportError

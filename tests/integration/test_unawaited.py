@@ -10,13 +10,13 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy
+from consumer.unawaited import Unawaited
 from psycopg import sql
 from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import Consumer, Envelope, Execute, Order, calls, unawaited
 from consumer.process import Processor
-from consumer.unawaited import Unawaited
 from tests.integration.test_consumer import SOON, TOPIC, Database, deliveries, entry
 from tests.integration.test_consumer_failures import APPLIED, RETRY, bad, three
 

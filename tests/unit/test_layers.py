@@ -30,10 +30,9 @@ FLOORS: dict[str, list[set[str]]] = {
         {"cli"},
     ],
     "consumer": [
-        {"settings", "tables", "processing", "payloads", "roles", "forwarding", "repeats", "unawaited"},
+        {"settings", "tables", "session_config", "payloads", "roles", "forwarding", "repeats"},
         {"ledger", "handlers"},
-        {"calls", "notes"},
-        {"work"},
+        {"processing", "notes"},
         {"process", "once", "django"},
         {"ahead", "claims", "inheritance", "pace", "testing"},
         {"worker", "dead_letters", "jobs", "reconcile"},

@@ -1,0 +1,150 @@
+"""The consumer's own writes in a unit's transaction: ledger rows, versions, retries and dead letters.
+
+They all precede the handler, so its role, search path or time-outs cannot affect them. If the handler fails, they are
+rolled back with its effects.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping, Sequence
+
+from consumer.handlers import Consumer
+from consumer.ledger import Claim, Connection, Entity, Ledger
+from consumer.processing.outcomes import (
+    APPLIED,
+    DEAD,
+    DUPLICATE,
+    IGNORED,
+    PARKED,
+    RETRY,
+    STALE,
+    Item,
+    Limits,
+    Outcome,
+    park_or_dead_letter,
+    retry_or_dead_letter,
+)
+from consumer.processing.planning import Unit
+
+#: Parked versions of one key that are made due at a time.
+_WAKE_LIMIT = 256
+_MIN_LOCK_WAIT_SECONDS = 0.01
+
+
+class LockWait:
+    """The lock time-out of ledger statements, in `seconds`.
+
+    It halves on each time-out and doubles after a group without one. A healthy process is waited for, while a frozen
+    one that locks hundreds of rows does not cost the full time-out for each.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = self._longest = seconds
+
+    def shorten(self) -> None:
+        self.seconds = max(self.seconds / 2, _MIN_LOCK_WAIT_SECONDS)
+
+    def lengthen(self) -> None:
+        self.seconds = min(self.seconds * 2, self._longest)
+
+
+class Bookkeeper:
+    """Decides the outcome of each item in a unit and writes it."""
+
+    def __init__(self, consumer: Consumer, ledger: Ledger, limits: Limits, lock_wait: LockWait) -> None:
+        self._consumer, self._ledger, self._limits, self.lock_wait = consumer, ledger, limits, lock_wait
+
+    def write(self, raw: Connection, unit: Unit, claim: Claim | None) -> dict[Item, Outcome]:
+        """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
+
+        Args:
+            claim: The result of `Ledger.claim_one`, if it was sent with BEGIN.
+        """
+        if claim is Claim.DUPLICATE:
+            return {unit[0]: DUPLICATE}
+        if claim is Claim.READY:
+            if entity := unit[0].entity:
+                self._wake_successors(raw, {entity: unit[0].version})
+            return {unit[0]: APPLIED}
+        owned = self._lock_leases(raw, unit)
+        outcomes = dict.fromkeys(owned, DUPLICATE)
+        claimed = unit if claim is Claim.OUT_OF_ORDER else self._claim(raw, owned)
+        outcomes.update((item, self._decide(item)) for item in claimed)
+        if unit[0].entity and unit[0].is_runnable and claimed:
+            outcomes |= self._advance_versions(raw, claimed)
+        self._store(raw, outcomes)
+        return dict.fromkeys(unit, DUPLICATE) | outcomes
+
+    def _lock_leases(self, raw: Connection, unit: Unit) -> Unit:
+        """Return the unit without the items whose lease another worker has taken over."""
+        leased = [row for item in unit if (row := item.waiting)]
+        if not leased:
+            return unit
+        ours = self._ledger.take(raw, leased, self.lock_wait.seconds)
+        return [item for item in unit if item.waiting is None or item.waiting.id in ours]
+
+    def _claim(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
+        """Insert the ledger rows, and return the items that are not duplicates."""
+        new: dict[uuid.UUID, Item] = {}
+        leased: dict[uuid.UUID, Item] = {}
+        claimed = []
+        for item in items:
+            if item.event is None:  # has no ledger row
+                claimed.append(item)
+            else:
+                (leased if item.waiting else new).setdefault(item.event.id, item)
+        for candidates, claim in ((new, self._ledger.claim), (leased, self._ledger.retake)):
+            if candidates:
+                inserted = claim(raw, candidates, self.lock_wait.seconds)
+                claimed += [item for event_id, item in candidates.items() if event_id in inserted]
+        return claimed
+
+    def _decide(self, item: Item) -> Outcome:
+        if item.invalid or item.event is None:
+            return DEAD
+        if item.failure:
+            return retry_or_dead_letter(item, item.failure, (item.handler or self._consumer).retry, self._limits)
+        if item.handler:
+            return APPLIED
+        if self._consumer.ignores(item.event.type):
+            return IGNORED
+        return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds)
+
+    def _advance_versions(self, raw: Connection, items: Sequence[Item]) -> dict[Item, Outcome]:
+        """Admit at most the newest item of each entity."""
+        entities = {item: entity for item in items if (entity := item.entity)}
+        stored = self._ledger.lock_versions(raw, entities.values(), self.lock_wait.seconds)
+        reached: dict[Entity, int] = {}
+        outcomes = {}
+        for item in sorted(items, key=lambda item: -item.version):
+            entity = entities[item]
+            current = reached.get(entity, stored[entity])
+            past_gap = item.waiting is not None and item.waiting.past_gap
+            if current is not None and item.version <= current:
+                outcomes[item] = STALE
+            elif entity.is_sequence and item.version > (current or 0) + 1 and not past_gap:
+                outcomes[item] = park_or_dead_letter(item, "gap", self._limits.gap_seconds)
+            else:
+                outcomes[item], reached[entity] = APPLIED, item.version
+        if reached:
+            self._ledger.raise_versions(raw, reached)
+            self._wake_successors(raw, reached)
+        return outcomes
+
+    def _wake_successors(self, raw: Connection, reached: Mapping[Entity, int]) -> None:
+        if sequences := {entity: version for entity, version in reached.items() if entity.is_sequence}:
+            self._ledger.wake(raw, sequences, _WAKE_LIMIT)
+
+    def _store(self, raw: Connection, outcomes: Mapping[Item, Outcome]) -> None:
+        def having(*wanted: Outcome) -> list[Item]:
+            return [item for item, outcome in outcomes.items() if outcome in wanted]
+
+        dead, waiting = having(DEAD), having(RETRY, PARKED)
+        for name, items in (("stale", having(STALE)), ("dead", dead), ("waiting", waiting)):
+            if ids := [item.event.id for item in items if item.event]:
+                self._ledger.mark(raw, ids, name)
+        self._ledger.wait(raw, [item.wait for item in waiting if item.wait])
+        self._ledger.bury(raw, [item.dead_letter for item in dead if item.dead_letter], self.lock_wait.seconds)
+        if finished := [item.waiting for item in outcomes if item.waiting and item not in waiting]:
+            self._ledger.done_waiting(raw, finished)

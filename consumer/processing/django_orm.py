@@ -1,0 +1,186 @@
+"""Make Django's ORM join a handler's transaction.
+
+On its own connection, Django would commit apart from the ledger row, and an event could take effect twice. During a
+handler call, each alias of the consumer's database therefore gets a wrapper around the consumer's connection.
+Django is imported only if the application has configured it.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import psycopg
+from psycopg.adapt import AdaptersMap
+
+from consumer.ledger import Connection, Ledger
+from consumer.processing.errors import brief
+from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
+
+_log = logging.getLogger("consumer.django")
+
+#: Interval between attempts to identify an unreachable alias.
+_RETRY_SECONDS = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class AliasConfig:
+    """Properties of Django's own connection to reproduce on the consumer's. None means the default."""
+
+    adapters: AdaptersMap | None = None
+    search_path: str | None = None
+
+
+#: The aliases that join the transaction. None marks an unreachable alias that may or may not be the same database.
+Aliases = Mapping[str, AliasConfig | None]
+
+current_scope: ContextVar[DjangoScope | None] = ContextVar("django_scope", default=None)
+
+
+class AliasFinder:
+    """Finds the aliases of the consumer's database by asking the servers, since host names and poolers may differ."""
+
+    def __init__(self) -> None:
+        self._aliases: dict[str, AliasConfig | None] | None = None
+        self._retry_at = 0.0
+
+    def find(self, raw: Connection) -> Aliases | None:
+        """Return the aliases, or None if Django is not configured. `raw` must be idle."""
+        conf = sys.modules.get("django.conf")
+        if conf is None or not conf.settings.configured:
+            return None
+        if self._aliases is None or (None in self._aliases.values() and time.monotonic() >= self._retry_at):
+            self._aliases, self._retry_at = self._probe(raw), time.monotonic() + _RETRY_SECONDS
+        return self._aliases
+
+    @staticmethod
+    def _probe(raw: Connection) -> dict[str, AliasConfig | None]:
+        from django.db import Error, connections
+
+        aliases: dict[str, AliasConfig | None] = {}
+        for alias in connections:
+            probe = connections.create_connection(alias)
+            if probe.vendor != "postgresql":
+                continue
+            try:
+                probe.ensure_connection()
+                identity, search_path = Ledger.identify(probe.connection)
+                adapters = AdaptersMap(probe.connection.adapters)  # includes hstore and PostGIS types
+            except (Error, psycopg.Error) as error:
+                _log.warning(
+                    "Django's database %r is unavailable; handlers that use it will be retried: %s",
+                    alias, brief(error), extra={"action": "django_unavailable"},
+                )  # fmt: skip
+                aliases[alias] = None
+                continue
+            finally:
+                probe.close()
+            if identity == Ledger.identify(raw)[0]:
+                aliases[alias] = AliasConfig(adapters, search_path)
+        ours = Ledger.identify(raw)[1]
+        if all(config.search_path == ours for config in aliases.values() if config):
+            return {alias: config and AliasConfig(config.adapters) for alias, config in aliases.items()}
+        return aliases
+
+
+class DjangoScope:
+    """A context in which the aliases use `raw`, as if inside ``transaction.atomic()``.
+
+    Attributes:
+        callbacks: After a successful exit, the functions registered with ``transaction.on_commit``.
+        search_path: The search path last set for an alias.
+    """
+
+    def __init__(self, raw: Connection, aliases: Aliases) -> None:
+        self.raw, self.aliases = raw, aliases
+        self.callbacks: list[Callable[[], object]] = []
+        self.search_path: str | None = None
+
+    def __enter__(self) -> None:
+        self._wrappers = {alias: self._wrapper(alias, config) for alias, config in self.aliases.items()}
+        self._replaced = _install(self._wrappers)
+        self._token = current_scope.set(self)
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        current_scope.reset(self._token)
+        _install(self._replaced)
+        if kind is not None:
+            return
+        for wrapper in self._wrappers.values():
+            if wrapper.needs_rollback:
+                raise HandlerMisuse(
+                    "the handler continued after Django marked the transaction for rollback: "
+                    "put work that may fail in `with transaction.atomic():`"
+                )
+            self.callbacks += [entry[1] for entry in wrapper.run_on_commit]
+
+    async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
+        """Await a handler. Django's async ORM runs in another thread, which needs the wrappers too."""
+        from asgiref.sync import ThreadSensitiveContext, sync_to_async
+
+        async with ThreadSensitiveContext():
+            await sync_to_async(_install)(self._wrappers)
+            return await call()
+
+    def _wrapper(self, alias: str, config: AliasConfig | None) -> Any:
+        from django.db import connections
+
+        def unavailable() -> NoReturn:
+            raise DatabaseUnavailable(f"Django's database {alias!r} was unavailable when the consumer last checked")
+
+        wrapper = connections.create_connection(alias)
+        wrapper.inc_thread_sharing()
+        if config is None:
+            wrapper.connect = unavailable
+            return wrapper
+        options = wrapper.get_connection_params()
+        if "context" not in options:
+            raise SettingsError(f"Django's database {alias!r} is not PostgreSQL with psycopg 3: check its ENGINE")
+        wrapper.connection = _SharedConnection(self, config, options, wrapper.timezone_name)
+        wrapper.autocommit, wrapper.in_atomic_block = False, True
+        wrapper.close = lambda: None  # worker code often calls close_old_connections()
+        return wrapper
+
+
+def _install(wrappers: Mapping[str, Any]) -> dict[str, Any]:
+    """Set this thread's connections, and return the previous ones."""
+    from django.db import connections
+
+    previous = {alias: connections[alias] for alias in wrappers}
+    for alias, wrapper in wrappers.items():
+        connections[alias] = wrapper
+    return previous
+
+
+class _SharedConnection:
+    """The consumer's connection with Django's cursor class and adapters, which differ for JSON, ranges and times."""
+
+    def __init__(self, scope: DjangoScope, config: AliasConfig, options: dict[str, Any], time_zone: str) -> None:
+        self._scope, self._search_path, self._time_zone = scope, config.search_path, time_zone
+        self._cursor_class = options["cursor_factory"]
+        self._adapters_map = AdaptersMap(config.adapters or options["context"].adapters)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._scope.raw, name)
+
+    @property
+    def adapters(self) -> AdaptersMap:
+        """Django's adapters. Every cursor reads them, so this also applies Django's settings on first use."""
+        scope = self._scope
+        if scope.raw.info.transaction_status == psycopg.pq.TransactionStatus.INERROR:
+            return self._adapters_map  # the cursor is for ROLLBACK TO SAVEPOINT
+        if self._time_zone and scope.raw.info.parameter_status("TimeZone") != self._time_zone:
+            Ledger.set_local(scope.raw, "TimeZone", self._time_zone)
+        if self._search_path is not None and scope.search_path != self._search_path:
+            Ledger.set_local(scope.raw, "search_path", self._search_path)
+            scope.search_path = self._search_path
+        return self._adapters_map
+
+    def cursor(self, name: str = "", **options: Any) -> Any:
+        factory: Any = psycopg.ServerCursor if name else self._cursor_class
+        return factory(self, *([name] if name else ()), **options)

@@ -1,0 +1,141 @@
+"""Keep a handler inside the consumer's transaction, at the level of the psycopg connection."""
+
+from __future__ import annotations
+
+import re
+import threading
+import traceback
+from functools import cache
+from typing import Any, ClassVar
+
+import psycopg
+from psycopg import sql
+from psycopg.pq import TransactionStatus
+
+from consumer.ledger import Connection, Ledger
+from consumer.processing.pipeline import Statement, bind
+from outbox.errors import HandlerMisuse
+
+ROLLED_BACK = (
+    "the handler rolled back or closed its transaction, so the event is not applied. Put work that may fail in a "
+    "savepoint (session.begin_nested() or connection.transaction()), or raise an exception"
+)
+ABORTED = "the handler caught a database error outside of session.begin_nested() and left the transaction aborted"
+ENDED = "the handler ended the transaction it was given (or set application_name)"
+_UNFINISHED = "the handler left a command in progress on its connection: a COPY, a partly read stream or a pipeline"
+
+#: A leading statement that ends the transaction. The atomic group prevents backtracking over many comments.
+_ENDS_TRANSACTION = re.compile(
+    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
+    r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
+    re.IGNORECASE | re.DOTALL,
+)
+_WRITES_WITHOUT_RESULT = re.compile(r"\s*(insert|update|delete|merge)\b(?!.*\breturning\b)", re.IGNORECASE | re.DOTALL)
+_MAX_CHAINED_ERRORS = 100
+
+
+class Guard:
+    """A context in which the connection's ``commit()`` does nothing and its ``rollback()`` fails the event.
+
+    SQLAlchemy ends transactions through these two methods, so this covers its Connection too.
+
+    Attributes:
+        deferring: Set this to capture the next write in `deferred` instead of executing it.
+        deferred: The captured statement. The caller sends it with COMMIT.
+        used: A statement was executed.
+        escaped: The transaction was ended by SQL that the guard did not see, such as ``UPDATE ...; COMMIT``.
+    """
+
+    _active: ClassVar[dict[Connection, Guard]] = {}
+
+    def __init__(self, raw: Connection) -> None:
+        self._raw = raw
+        self._tag = Ledger.tag(raw)
+        self._factories = raw.row_factory, raw.cursor_factory
+        self._deferred_query: tuple[Any, Any] = None, None
+        self._rolled_back = self.deferring = self.used = self.escaped = False
+        self.deferred: Statement | None = None
+
+    def __enter__(self) -> None:
+        raw: Any = self._raw
+        self._active[raw] = self
+        raw.commit, raw.rollback, raw.cursor_factory = lambda: None, self._rollback, _guarded(raw.cursor_factory)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        raw: Any = self._raw
+        del self._active[raw], raw.commit, raw.rollback
+        raw.row_factory, raw.cursor_factory = self._factories
+        self.refuse_unfinished_command(error)
+        status = raw.pgconn.transaction_status
+        if not (raw.closed or self._rolled_back or status == TransactionStatus.INERROR):
+            self.escaped = status == TransactionStatus.IDLE or Ledger.tag(raw) != self._tag
+        if error is not None:
+            return
+        if raw.broken:
+            raise psycopg.OperationalError("the handler caught the loss of its connection")
+        if raw.closed or self.escaped:
+            raise HandlerMisuse(ENDED)
+        if self._rolled_back or status == TransactionStatus.INERROR:
+            raise HandlerMisuse(ROLLED_BACK if self._rolled_back else ABORTED)
+
+    def _rollback(self) -> None:
+        self._rolled_back = True
+        if not self._is_busy() and self._raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            # Chained, because outside a transaction a later `with connection.transaction()` would really commit.
+            psycopg.Cursor(self._raw).execute("ROLLBACK AND CHAIN", prepare=False)
+
+    def refuse_unfinished_command(self, error: BaseException | None = None) -> None:
+        """Close the connection and raise HandlerMisuse if the next statement would block forever."""
+        link = error
+        for _ in range(_MAX_CHAINED_ERRORS):
+            if not self._is_busy():
+                return
+            if link is not None:  # a traceback may be all that keeps an open stream alive
+                traceback.clear_frames(link.__traceback__)
+                link = link.__cause__ or link.__context__
+        self._raw.close()
+        self._raw.lock = threading.Lock()  # the command keeps the old lock, which even rollback() would wait for
+        raise HandlerMisuse(_UNFINISHED) from error
+
+    def _is_busy(self) -> bool:
+        raw = self._raw
+        return not raw.closed and bool(
+            raw.lock.locked() or raw.pgconn.transaction_status == TransactionStatus.ACTIVE or raw.pgconn.pipeline_status
+        )
+
+    @classmethod
+    def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
+        """Check a statement before `cursor` executes it. Return True if it was deferred."""
+        guard = cls._active.get(cursor.connection)
+        if guard is None:
+            return False
+        text = query.as_string(cursor) if isinstance(query, sql.Composable) else query
+        if found := _ENDS_TRANSACTION.match(text.decode(errors="replace") if isinstance(text, bytes) else str(text)):
+            raise HandlerMisuse(
+                f"a handler must not send {found[1].upper()}: the consumer commits when the handler returns. Put work "
+                "that may fail in a savepoint (session.begin_nested() or connection.transaction())"
+            )
+        if guard.deferred:  # it was not the last statement after all
+            guard.deferred = None
+            psycopg.Cursor(cursor.connection).execute(*guard._deferred_query)
+        elif guard.deferring and parameters and isinstance(text, str) and _WRITES_WITHOUT_RESULT.match(text):
+            guard.deferred, guard._deferred_query = bind(cursor, text, parameters), (text, parameters)
+        guard.used, guard.deferring = True, False
+        return guard.deferred is not None
+
+
+@cache
+def _guarded(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
+    can_defer = base is psycopg.Cursor  # subclasses may bind parameters differently, or trace statements
+
+    class GuardedCursor(base):  # type: ignore[misc, valid-type]  # the base is only known at run time
+        def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
+            if Guard.intercept(self, query, params if can_defer else None):
+                return self
+            return super().execute(query, params, **options)
+
+        def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
+            Guard.intercept(self, query, None)
+            return super().executemany(query, *arguments, **options)
+
+    return GuardedCursor

@@ -1,0 +1,233 @@
+"""One handler call inside an open transaction, and the hooks that follow the transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+import sqlalchemy
+from psycopg import sql
+
+from consumer.handlers import Consumer, Execute, Registered
+from consumer.processing import sessions
+from consumer.processing.django_orm import Aliases, DjangoScope
+from consumer.processing.errors import brief
+from consumer.processing.guard import Guard
+from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.pipeline import Statement
+from consumer.processing.timeouts import Watch
+from outbox.envelope import Envelope, encode_json
+from outbox.errors import HandlerMisuse, SettingsError
+
+if TYPE_CHECKING:
+    from consumer.processing.event_loop import Loop
+
+_MAX_RESULT_BYTES = 64 << 10
+
+
+class _ThreadResources(threading.local):
+    loop: Loop | None = None
+    watch: Watch | None = None
+
+
+_thread = _ThreadResources()
+
+
+class Invocation:
+    """Calls a handler once. The caller then ends the transaction and calls `close`.
+
+    Args:
+        raw: The driver connection under `connection`. Only a `Rehearsal` has one that is not psycopg's.
+        django: The Django databases that join the transaction.
+        may_defer: The caller will send `deferred` with COMMIT.
+    """
+
+    def __init__(
+        self,
+        handler: Registered,
+        connection: sqlalchemy.Connection,
+        raw: Any,
+        django: Aliases | None = None,
+        *,
+        may_defer: bool = False,
+    ) -> None:
+        self._handler, self._connection, self._raw = handler, connection, raw
+        self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
+        self._django = None if django is None else DjangoScope(raw, django)
+        self._session: sessions.HandlerSession | None = None
+        self._may_defer = may_defer and handler.timeout_seconds is None  # the time-out must cover the statement
+
+    @property
+    def deferred(self) -> Statement | None:
+        """The handler's `Execute`, if it has not been sent."""
+        return self._guard.deferred if self._guard else None
+
+    @property
+    def escaped(self) -> bool:
+        """Whether the handler ended the transaction in SQL, and so may have committed."""
+        return self._guard is not None and self._guard.escaped
+
+    @property
+    def has_after_commit_hooks(self) -> bool:
+        if self._django and self._django.callbacks:
+            return True
+        return self._session is not None and sessions.has_after_commit_hooks(self._session)
+
+    def run(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
+        """Call the handler, run the before-commit hooks and flush.
+
+        Args:
+            overdue: Called from another thread if the handler has timed out and cannot be interrupted.
+
+        Raises:
+            HandlerTimeout: The handler exceeded its time-out.
+            HandlerMisuse: It ended or aborted the transaction, left work running, or tried to exit the process.
+            Exception: Anything that the handler raised.
+        """
+        handler, scoped = self._handler, self._handler.session.scoped
+        with self._guard or nullcontext(), _Contained(), self._django or nullcontext():
+            if not handler.raw:
+                self._session = sessions.open_session(handler.session, self._connection)
+            previous = scoped() if scoped and scoped.registry.has() else None
+            if scoped and self._session:
+                scoped.registry.set(self._session)
+            try:
+                call, cancel = self._prepare(list(events) if handler.batch else events[0])
+                if handler.timeout_seconds is None:
+                    return self._finish(call(), is_job)
+                watch = _thread.watch = _thread.watch or Watch()
+                seconds = handler.timeout_seconds
+                return watch.run(lambda: self._finish(call(), is_job), seconds, self._raw, cancel, overdue)
+            finally:
+                if scoped and previous:
+                    scoped.registry.set(previous)
+                elif scoped:
+                    scoped.registry.clear()
+
+    def close(self, *, committed: bool | None) -> list[Exception]:
+        """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
+        hooks: list[Callable[[], object]] = []
+        if self._session:
+            hooks.append(partial(sessions.close_session, self._session, committed=committed))
+        if self._django and committed:
+            hooks += self._django.callbacks
+        errors = []
+        for hook in hooks:
+            try:
+                with _Contained():
+                    hook()
+            except Exception as error:
+                errors.append(error)
+        return errors
+
+    def _prepare(self, argument: object) -> tuple[Callable[[], object], Callable[[], object]]:
+        """Return a function that calls the handler, and one that cancels it from another thread."""
+        handler = self._handler
+        if not (handler.asynchronous and self._session):
+            return partial(handler.function, argument, self._session or self._raw), lambda: None
+        from consumer.processing import event_loop  # requires greenlet, which is optional
+
+        session = event_loop.async_session(handler.session.async_classes, self._session)
+        call: Any = partial(handler.function, argument, session)
+        loop = _thread.loop = _thread.loop or event_loop.Loop()
+        task = loop.task(partial(self._django.run_async, call) if self._django else call)
+        return partial(loop.run, task), partial(event_loop.cancel, task)
+
+    def _finish(self, result: object, is_job: bool) -> JobResult:
+        guard, session = self._guard, self._session
+        if guard:
+            guard.refuse_unfinished_command()
+        if isinstance(result, Execute):
+            if session:
+                session.flush()
+            # Given a list of parameters, SQLAlchemy checks the row counts.
+            if guard and self._may_defer and (session is None or isinstance(result.parameters, Mapping)):
+                guard.deferring = not guard.used
+            execute(result, session or self._raw)
+            result = None
+        elif result is not None:
+            _refuse_unexecuted(result)
+        if session:
+            sessions.before_commit(session)
+        encoded = _encode_result(result) if is_job and result is not None else NO_RESULT
+        if guard and not self._connection.in_nested_transaction():
+            self._connection.commit()  # runs the engine's hooks; the guard suppresses the driver's commit
+        return encoded
+
+
+def execute(last: Execute, target: Any) -> None:
+    """Execute a handler's returned statement on its Session or connection."""
+    target.execute(last.statement, *(() if last.parameters is None else (last.parameters,)))
+
+
+def check_thread(consumer: Consumer) -> None:
+    """Raise SettingsError if the consumer has async handlers and this thread already runs an event loop."""
+    if consumer.asynchronous:
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            raise SettingsError(
+                f"consumer {consumer.name} has async handlers, which need their own event loop, but this thread "
+                "already runs one; run the worker in another thread: await asyncio.to_thread(worker.run)"
+            )
+
+
+def close_thread() -> None:
+    """Close this thread's event loop and time-out watcher."""
+    for resource in (_thread.loop, _thread.watch):
+        if resource:
+            resource.close()
+    _thread.loop = _thread.watch = None
+
+
+class _Contained:
+    """Turns whatever user code raises, except KeyboardInterrupt, into an ordinary exception.
+
+    Contexts around user code are classes: `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
+    """
+
+    def __enter__(self) -> None:
+        self._process = os.getpid()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if self._process != os.getpid():  # a child forked by the handler must not use its parent's connections
+            code = error.code if isinstance(error, SystemExit) else error
+            os._exit(code if isinstance(code, int) else int(code is not None))
+        if not (error is None or isinstance(error, Exception | KeyboardInterrupt)):
+            raise HandlerMisuse(f"the handler raised {type(error).__name__}, which would end the process") from error
+
+
+def _encode_result(result: object) -> JobResult:
+    """Encode a job's result. A result that cannot be stored does not fail the job, whose work is done."""
+    try:
+        encoded = encode_json(result, "result")
+    except Exception as error:
+        return JobResult(note=f"its result is not kept: {brief(error)}")
+    if len(encoded) > _MAX_RESULT_BYTES:
+        note = f"its result is not kept: {len(encoded):,} bytes of JSON, more than {_MAX_RESULT_BYTES:,}"
+        return JobResult(note=note)
+    return JobResult(encoded)
+
+
+def _refuse_unexecuted(result: object) -> None:
+    """Reject a returned statement, coroutine or generator: the event would count as applied without its effect."""
+    first = next(iter(result), None) if isinstance(result, tuple | list) else result
+    if isinstance(first, sqlalchemy.Executable | sql.Composable):
+        raise HandlerMisuse(
+            "the handler returned a statement without executing it: execute it, or return "
+            "consumer.Execute(statement, parameters)"
+        )
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+    elif not inspect.isawaitable(result) and not inspect.isasyncgen(result):
+        return
+    raise HandlerMisuse(
+        f"the handler returned a {type(result).__name__}, which is never run: register an `async def` function "
+        "directly; generators cannot be handlers"
+    )

@@ -1,0 +1,239 @@
+"""A delivery's processing state, and the rules that decide between retry, parking and dead-lettering."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+from consumer.handlers import Consumer, Order, Registered, Retry
+from consumer.ledger import LARGEST_BYTES, DeadLetter, Entity, Wait, Waiting, size
+from consumer.processing.errors import brief, class_name, location, storable
+from outbox.envelope import Envelope
+from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
+from outbox.redaction import redact
+from outbox.transport import Delivery
+from outbox.transport.base import Settled
+
+_MAX_ERROR_CHARACTERS = 1000
+_EXPIRED = {
+    "no_handler": "no handler for its type came in time (CONSUMER_NO_HANDLER_SECONDS)",
+    "gap": "the versions before it did not come in time (CONSUMER_GAP_SECONDS)",
+}
+#: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
+JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
+    "dead": "failed",
+    "cancelled": "cancelled",
+}
+
+
+class Outcome(enum.StrEnum):
+    """The result of processing a delivery. Every outcome except HELD is acknowledged."""
+
+    APPLIED = "applied"
+    DUPLICATE = "duplicate"  # already in the ledger
+    STALE = "stale"  # a newer version was applied
+    IGNORED = "ignored"  # the consumer ignores its type
+    DEAD = "dead"  # stored in dead_letters
+    RETRY = "retry"  # stored in message_failures for a retry
+    PARKED = "parked"  # stored in message_failures until a handler or the preceding version arrives
+    HELD = "held"  # left pending, usually because another transaction locks its rows
+
+    __hash__ = str.__hash__  # Enum's is written in Python, and outcomes are counted per delivery
+
+
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """Limits on crashes and parking time; see `consumer.settings.ConsumerSettings`."""
+
+    max_deliveries: int = 5
+    no_handler_seconds: float = 3600.0
+    gap_seconds: float = 3600.0
+
+
+class Cause(enum.Enum):
+    """The cause of a failure, which decides the limit that it counts against."""
+
+    EVENT = enum.auto()  # Retry.attempts
+    TRANSIENT = enum.auto()  # none
+    CONNECTION = enum.auto()  # Limits.max_deliveries
+    PROCESS = enum.auto()  # Limits.max_deliveries
+
+
+#: Dead-letter reasons of the causes that count against `Limits.max_deliveries`.
+CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The error that kept an event from being applied."""
+
+    error: BaseException
+    cause: Cause
+
+
+@dataclass(frozen=True, slots=True)
+class JobResult:
+    """A job's return value as JSON, or a note on why it is not stored."""
+
+    json: bytes | None = None
+    note: str | None = None
+
+
+NO_RESULT: Final = JobResult()
+
+
+@dataclass(slots=True, eq=False)
+class Item:
+    """A delivery and its processing state.
+
+    Attributes:
+        event: None if the delivery cannot be decoded.
+        outcome: None until its transaction has committed.
+        invalid: Set if the event is dead-lettered without calling its handler.
+        failure: Set once the handler has failed. The item's next transaction records the failure.
+        wait, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
+        ledger_outcome: For a duplicate, the outcome in the existing ledger row.
+        unconfirmed: The outcome may rest on a commit that is not on disk, so it needs the barrier.
+        reverted: The barrier once found its ledger row missing.
+        in_doubt: The outcome of an earlier transaction that may have committed.
+        reruns: Immediate retries after a deadlock or serialization failure.
+        reconnected: It has had its one immediate retry on a new connection.
+    """
+
+    delivery: Delivery
+    event: Envelope | None = None
+    handler: Registered | None = None
+    outcome: Outcome | None = None
+    invalid: DeadLetter | None = None
+    failure: Failure | None = None
+    wait: Wait | None = None
+    dead_letter: DeadLetter | None = None
+    result: JobResult = NO_RESULT
+    ledger_outcome: str | None = None
+    unconfirmed: bool = False
+    reverted: bool = False
+    in_doubt: Outcome | None = None
+    reruns: int = 0
+    reconnected: bool = False
+
+    @property
+    def settled(self) -> Settled:
+        """The job status to store in Redis."""
+        if self.outcome in (RETRY, PARKED):
+            return Settled("waiting", error=self.wait.error if self.wait else None)
+        if self.outcome is DEAD:
+            return Settled("failed", error=self.dead_letter.error if self.dead_letter else None)
+        if self.outcome is DUPLICATE:
+            stored = self.ledger_outcome
+            return Settled("waiting" if stored == "waiting" else JOB_STATUS.get(stored, "completed"))
+        return Settled("completed", self.result.json, self.result.note)
+
+    @property
+    def is_single(self) -> bool:
+        """Whether its handler takes one event per call."""
+        return self.handler is not None and not self.handler.batch
+
+    @property
+    def is_runnable(self) -> bool:
+        """Whether its handler is to be called, provided that the ledger and the version allow it."""
+        return self.handler is not None and self.invalid is None and self.failure is None
+
+    @property
+    def waiting(self) -> Waiting | None:
+        """The delivery, if it was leased from message_failures rather than read from Redis."""
+        return self.delivery if isinstance(self.delivery, Waiting) else None
+
+    @property
+    def entity(self) -> Entity | None:
+        """The scope of its version, if its handler is ordered."""
+        event, handler = self.event, self.handler
+        if event is None or handler is None or handler.order is Order.ANY or event.key is None:
+            return None
+        return Entity(event.topic, "" if handler.order is Order.NEXT else event.type, event.key)
+
+    @property
+    def version(self) -> int:
+        """The event's version; 0 if it has none."""
+        return (self.event.version or 0) if self.event else 0
+
+
+def decode(delivery: Delivery, consumer: Consumer, limits: Limits) -> Item:
+    """Decode a delivery and validate it for its handler."""
+    item = Item(delivery)
+    try:
+        event = item.event = delivery.event()
+    except UndecodableEntry as error:
+        return _invalid(item, "undecodable", str(error))
+    handler = item.handler = consumer.handler(event.type)
+    crashes = (delivery.starts if isinstance(delivery, Waiting) else delivery.count) - 1
+    if crashes >= limits.max_deliveries:
+        text = f"process died: it ended each time that this was delivered, {crashes} times (CONSUMER_MAX_DELIVERIES)"
+        return _invalid(item, "process_died", text, crashes)
+    if handler is None:
+        if consumer.ignores(event.type) and not item.waiting:
+            item.outcome = IGNORED  # needs no transaction
+        return item
+    if handler.order is not Order.ANY:
+        if event.key is None or event.version is None:
+            missing = "key" if event.key is None else "version"
+            return _invalid(item, f"no_{missing}", f"a handler with {handler.order} needs events with a {missing}")
+        if handler.order is Order.NEXT and event.version < 1:
+            return _invalid(item, "no_version", f"a handler with {handler.order} needs versions from 1 on")
+    try:
+        item.event = handler.typed(event)
+    except PayloadMismatch as error:
+        return _invalid(item, "payload", str(error))
+    return item
+
+
+def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -> Item:
+    error = storable(redact(error)[:_MAX_ERROR_CHARACTERS])
+    letter = DeadLetter(item.delivery, item.event, reason, error, item.delivery.count if attempts is None else attempts)
+    if letter.cut:
+        letter = replace(letter, error=f"{error}; only the beginning of its {size(item.delivery)} bytes is kept")
+    item.invalid = item.dead_letter = letter
+    return item
+
+
+def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Limits) -> Outcome:
+    """Apply the retry policy to a failure, and set the row to store on the item."""
+    row, counted = item.waiting, failure.cause is Cause.EVENT
+    attempts = (row.attempts if row else 0) + counted
+    tries = (row.tries if row else 0) + 1
+    starts = (row.starts if row else item.delivery.count) if failure.cause in CRASH_REASONS else 0
+    text, kind = _error_text(failure.error, item.handler), class_name(failure.error)
+    if size(item.delivery) > LARGEST_BYTES:
+        reason = "too_large"
+    elif counted and isinstance(failure.error, (Reject, *retry.reject_on)):
+        reason = "rejected"
+    elif counted and attempts >= retry.attempts:
+        reason = "attempts"
+    elif starts >= limits.max_deliveries:
+        reason, attempts = CRASH_REASONS[failure.cause], starts
+    else:
+        delay = retry.pause_seconds(tries)
+        item.wait = Wait(item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text)
+        return RETRY
+    item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind)
+    return DEAD
+
+
+def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
+    """Park an event for up to `seconds`, or dead-letter it if that time has expired."""
+    row = item.waiting
+    attempts = row.attempts if row else 0
+    if row and row.expired and row.reason == reason:
+        item.dead_letter = DeadLetter(item.delivery, item.event, reason, _EXPIRED[reason], attempts)
+        return DEAD
+    item.wait = Wait(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
+    return PARKED
+
+
+def _error_text(error: BaseException, handler: Registered | None) -> str:
+    where = location(error, str(getattr(handler.function, "__module__", ""))) if handler else ""
+    return brief(error) + (f" ({where[:_MAX_ERROR_CHARACTERS]})" if where else "")

@@ -1,0 +1,138 @@
+"""Send several statements in one round trip, with libpq's pipeline mode.
+
+psycopg's own pipeline does not say which statement failed, and the consumer must tell an error in one event's COMMIT
+from an error in the next event's ledger insert. This module uses the documented `psycopg.pq` layer instead.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import select
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import psycopg
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.pq import DiagnosticField, ExecStatus
+from psycopg.pq.abc import PGresult
+
+_MAX_PREPARED = 100
+_PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?(.?)")
+_SYNC, _ERROR = int(ExecStatus.PIPELINE_SYNC), int(ExecStatus.FATAL_ERROR)
+
+
+class Statement(NamedTuple):
+    """SQL with ``$n`` placeholders and encoded values, which are untyped text unless `types` and `formats` are set."""
+
+    text: bytes
+    values: Sequence[Any] | None = None
+    types: tuple[int, ...] | None = None
+    formats: Sequence[int] | None = None
+
+
+class Pipeline:
+    """Executes statements on one connection. Those with values are prepared if the connection prepares statements."""
+
+    def __init__(self, raw: psycopg.Connection[Any]) -> None:
+        self._raw = raw
+        self._prepares = raw.prepare_threshold is not None
+        self._prepared: dict[object, bytes] = {}
+
+    def execute(self, statements: Sequence[Statement]) -> tuple[list[PGresult], psycopg.Error | None]:
+        """Return the results of the statements up to the first error, and that error. The rest are not executed."""
+        pgconn = self._raw.pgconn
+        replies: list[PGresult] = []
+        requests: list[tuple[object, bytes] | None] = []  # per reply: the statement that it prepares, if any
+        error: psycopg.Error | None = None
+        try:
+            pgconn.enter_pipeline_mode()
+            for text, values, types, formats in statements:
+                name = self._prepared.get((text, types))
+                if name is None and values and self._prepares and len(self._prepared) < _MAX_PREPARED:
+                    name = b"consumer_" + secrets.token_hex(8).encode()
+                    pgconn.send_prepare(name, text, types)
+                    requests.append(((text, types), name))
+                if name is None:
+                    pgconn.send_query_params(text, values, types, formats)
+                else:
+                    pgconn.send_query_prepared(name, values, formats)
+                requests.append(None)
+            pgconn.pipeline_sync()
+            self._receive(replies)
+            pgconn.exit_pipeline_mode()
+        except BaseException as caught:
+            self._raw.close()  # the protocol state is unknown
+            if not isinstance(caught, psycopg.Error):
+                raise
+            error = caught
+        results: list[PGresult] = []
+        for reply, prepared in zip(replies, requests, strict=False):
+            if reply.status == _ERROR:
+                return results, self._error(reply)
+            if prepared:
+                self._prepared[prepared[0]] = prepared[1]
+            else:
+                results.append(reply)
+        return results, error
+
+    def deallocate(self) -> None:
+        """Drop the prepared statements. Call this after psycopg's rollback, which may or may not have dropped them."""
+        if self._prepared:
+            self._prepared.clear()
+            self.execute([Statement(b"DEALLOCATE ALL")])
+
+    def _receive(self, replies: list[PGresult]) -> None:
+        pgconn, poll = self._raw.pgconn, select.poll()
+        while True:
+            while (unsent := pgconn.flush()) or pgconn.is_busy():
+                poll.register(pgconn.socket, select.POLLIN | (select.POLLOUT if unsent else 0))
+                poll.poll()
+                pgconn.consume_input()
+            if (reply := pgconn.get_result()) is not None:
+                if reply.status == _SYNC:
+                    return
+                replies.append(reply)
+            elif self._raw.closed:
+                raise psycopg.OperationalError("the connection is lost")
+
+    def _error(self, reply: PGresult) -> psycopg.Error:
+        state = (reply.error_field(DiagnosticField.SQLSTATE) or b"").decode()
+        try:
+            kind = psycopg.errors.lookup(state)
+        except KeyError:
+            kind = psycopg.DatabaseError if state else psycopg.OperationalError
+        if kind is psycopg.errors.InvalidSqlStatementName:
+            # psycopg sends DEALLOCATE ALL after a handler's savepoint rollback or DDL, and will do so again.
+            self._prepares = False
+            self._prepared.clear()
+        return kind(reply.error_message.decode(errors="replace"), info=reply)
+
+
+def bind(cursor: psycopg.Cursor[Any], query: str, parameters: Any) -> Statement | None:
+    """Encode a query as `cursor` would. Return None for unusual input, which psycopg should handle or reject itself."""
+    converted = _numbered(query)
+    if converted is None:
+        return None
+    text, keys = converted
+    if isinstance(parameters, list | tuple) and len(parameters) == len(keys):
+        parameters = dict(enumerate(parameters))
+    if not isinstance(parameters, Mapping) or not all(key in parameters for key in keys):
+        return None
+    transformer = Transformer(cursor)
+    values = transformer.dump_sequence([parameters[key] for key in keys], [PyFormat.AUTO] * len(keys))
+    return Statement(text.encode(transformer.encoding), values, transformer.types, transformer.formats)
+
+
+@lru_cache(maxsize=1024)
+def _numbered(query: str) -> tuple[str, list[str | int]] | None:
+    """Replace ``%s`` and ``%(name)s`` with ``$n``. Also return the name or position of each ``$n``."""
+    if any(match[2] != "s" and match[0] != "%%" for match in _PLACEHOLDER.finditer(query)):
+        return None
+    numbers: dict[str | int, int] = {}
+
+    def number(match: re.Match[str]) -> str:
+        return "%" if match[0] == "%%" else f"${numbers.setdefault(match[1] or len(numbers), len(numbers) + 1)}"
+
+    return _PLACEHOLDER.sub(number, query), list(numbers)

@@ -1,0 +1,57 @@
+"""Divide deliveries into units. A unit is one transaction and at most one handler call."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from consumer.ledger import Entity
+from consumer.processing.outcomes import Item
+
+Unit = list[Item]
+
+
+def plan(items: Sequence[Item]) -> Iterator[Unit]:
+    """Yield the units in execution order.
+
+    Each event is its own unit, in stream order, except that the events of an `on_batch` type accumulate. Such a batch
+    runs at the end, or just before an event of another type that has one of its keys, so every key keeps its order.
+    """
+    batches: dict[str, Unit] = {}
+    batch_of_key: dict[str, str] = {}
+    for item in _leased_in_version_order(items):
+        event = item.event
+        if event is None or not item.is_runnable:
+            yield [item]
+            continue
+        if event.key is not None and batch_of_key.get(event.key, event.type) != event.type:
+            batch = batches.pop(batch_of_key[event.key])
+            for member in batch:
+                batch_of_key.pop(_key(member), None)
+            yield sorted(batch, key=_key)
+        if item.is_single:
+            yield [item]
+        else:
+            batches.setdefault(event.type, []).append(item)
+            if event.key is not None:
+                batch_of_key[event.key] = event.type
+    for batch in batches.values():
+        yield sorted(batch, key=_key)
+
+
+def _key(item: Item) -> str:
+    """The sort key within a batch. A common order keeps concurrent batches from deadlocking."""
+    return (item.event.key or "") if item.event else ""
+
+
+def _leased_in_version_order(items: Sequence[Item]) -> list[Item]:
+    """Sort each entity's leased events by version: they arrive by due time, and would be parked again and again."""
+    positions: dict[Entity, list[int]] = defaultdict(list)
+    for position, item in enumerate(items):
+        if item.waiting and (entity := item.entity):
+            positions[entity].append(position)
+    ordered = list(items)
+    for slots in positions.values():
+        for slot, source in zip(slots, sorted(slots, key=lambda position: items[position].version), strict=True):
+            ordered[slot] = items[source]
+    return ordered

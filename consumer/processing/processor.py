@@ -1,0 +1,184 @@
+"""The worker's interface to the consumer's database."""
+
+from __future__ import annotations
+
+import os
+import threading
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import sqlalchemy
+
+from consumer.handlers import Consumer
+from consumer.ledger import Connection, Ledger, Waiting
+from consumer.processing.bookkeeping import Bookkeeper, LockWait
+from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.invocation import check_thread
+from consumer.processing.outcomes import HELD, Cause, Failure, Item, Limits, Outcome, decode
+from consumer.processing.reporting import Reporter
+from consumer.processing.runner import Callbacks, Runner
+from consumer.processing.transactions import Transactions, connect, driver_connection
+from outbox.errors import DatabaseUnavailable, HandlerTimeout
+from outbox.transport import Delivery
+
+#: Exit code when a handler cannot be interrupted (EX_SOFTWARE in sysexits.h).
+OVERDUE: Final = 70
+#: Time allowed for recording that failure before the process exits.
+_EXIT_SECONDS = 10.0
+#: Parked events made due at a time once their type has a handler.
+_WAKE_LIMIT = 1000
+
+
+class ProcessDied(Exception):
+    """The process died while handling the event."""
+
+
+class Processor:
+    """Runs one consumer's handlers. Every method that queries PostgreSQL may raise DatabaseUnavailable.
+
+    Args:
+        engine: A SQLAlchemy engine for the consumer's database, using psycopg.
+        schema: The ledger's schema.
+        patience_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
+        starting: See `Callbacks`.
+        durable_commits: Every commit waits for the disk. The default is True for jobs and False for events.
+
+    Attributes:
+        handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        engine: sqlalchemy.Engine,
+        schema: str = "public",
+        patience_seconds: float = 2.0,
+        limits: Limits | None = None,
+        starting: Callable[[Sequence[Item]], None] = lambda _: None,
+        *,
+        durable_commits: bool | None = None,
+    ) -> None:
+        self._consumer, self._engine, self._starting = consumer, engine, starting
+        self._durable = consumer.has_queues if durable_commits is None else durable_commits
+        self._limits, self._lock_wait = limits or Limits(), LockWait(patience_seconds)
+        self._ledger = Ledger(consumer.name, schema)
+        self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
+        self._transactions = Transactions(engine, self._ledger, self._lock_wait)
+        self.reporter = Reporter(consumer, self._limits)
+        # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
+        self._interrupted: dict[int, Item] = {}
+        self.handler_seconds = 0.0
+
+    def run(
+        self,
+        deliveries: Sequence[Delivery],
+        stopping: Callable[[], bool] = lambda: False,
+        progress: Callable[[], None] = lambda: None,
+    ) -> list[Item]:
+        """Process deliveries from Redis or from one `due` call. The outcomes are durable when this returns.
+
+        Args:
+            stopping, progress: See `Callbacks`.
+
+        Raises:
+            DatabaseUnavailable: Run the same deliveries again later.
+            SettingsError: The engine or this thread cannot be used.
+        """
+        check_thread(self._consumer)
+        resumed, self._interrupted = self._interrupted, {}
+        items = [resumed.get(id(each)) or decode(each, self._consumer, self._limits) for each in deliveries]
+        runner = self._runner(self._transactions, Callbacks(stopping, progress, self._starting, self._exit_overdue))
+        try:
+            runner.run(items)
+        except DatabaseUnavailable:
+            for item in items:
+                # The server that comes back may be a standby that lacks even durable commits.
+                item.unconfirmed |= item.outcome is Outcome.APPLIED and not item.waiting
+                self._interrupted[id(item.delivery)] = item
+            raise
+        self.handler_seconds = runner.single_seconds
+        if held := [item for item in items if item.outcome is HELD]:
+            self.reporter.held(held)
+        else:
+            self._lock_wait.lengthen()
+        return items
+
+    def process(
+        self,
+        deliveries: Sequence[Delivery],
+        stopping: Callable[[], bool] = lambda: False,
+        progress: Callable[[], None] = lambda: None,
+    ) -> list[Outcome | None]:
+        """Like `run`, but return only the outcomes."""
+        return [item.outcome for item in self.run(deliveries, stopping, progress)]
+
+    def died(self, delivery: Delivery) -> Item:
+        """Record that a process died while handling this delivery."""
+        item = decode(delivery, self._consumer, self._limits)
+        item.failure = Failure(ProcessDied("process died while a handler was at this event"), Cause.PROCESS)
+        self._runner(self._transactions, Callbacks()).run([item])
+        return item
+
+    def abort(self) -> None:
+        """From another thread, before the process exits: roll back the open transaction and begin no other."""
+        self._transactions.abort()
+
+    def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[Waiting], float | None]:
+        """Lease events that are due for a retry; see `Ledger.lease`."""
+        with self._autocommit() as raw:
+            return self._ledger.lease(raw, seconds, limit, suspects)
+
+    def leased(self, token: uuid.UUID) -> list[Waiting]:
+        """Return the unfinished events of a lease."""
+        with self._autocommit() as raw:
+            return self._ledger.leased_by(raw, token)
+
+    def release(self, waiting: Sequence[Waiting]) -> None:
+        """Release leased events that were not started."""
+        with self._autocommit() as raw:
+            self._ledger.release(raw, waiting)
+
+    def wake(self) -> None:
+        """Make parked events due if their type now has a handler."""
+        with self._autocommit() as raw:
+            self._ledger.wake_types(raw, self._consumer.types, _WAKE_LIMIT)
+
+    def count_failures(self, seconds: float, max_dead: int, max_retries: int) -> tuple[int, int]:
+        """Count the dead letters of the last `seconds` and the scheduled retries, each up to its limit."""
+        with self._autocommit() as raw:
+            return self._ledger.lately_dead(raw, seconds, max_dead), self._ledger.number_waiting(raw, max_retries)
+
+    def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
+        return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
+
+    @contextmanager
+    def _autocommit(self) -> Iterator[Connection]:
+        with connect(self._engine) as connection:
+            try:
+                raw = driver_connection(connection)
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+                yield raw
+            except DATABASE_ERRORS as error:
+                connection.invalidate()  # a handler's session settings may be the cause
+                raise unavailable(error) from error
+
+    def _exit_overdue(self, items: Sequence[Item]) -> None:
+        """Record the failure of a handler that cannot be interrupted, and exit. Runs in the time-out thread."""
+        deadline = threading.Timer(_EXIT_SECONDS, os._exit, (OVERDUE,))  # the handler may hold the logging lock
+        deadline.daemon = True
+        deadline.start()
+        try:
+            self.reporter.overdue(items[0], OVERDUE)
+            self.abort()  # releases the ledger row
+            if len(items) == 1:  # in a batch the cause is unknown; delivery counts isolate it later
+                timeout = HandlerTimeout("the handler could not be interrupted, and its process ended")
+                item = Item(items[0].delivery, items[0].event, items[0].handler, failure=Failure(timeout, Cause.EVENT))
+                self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
+                if item.outcome is HELD:
+                    self.reporter.failure_not_written(item)
+        except Exception as error:
+            self.reporter.failure_not_written(items[0], error)
+        finally:
+            os._exit(OVERDUE)

@@ -1,0 +1,138 @@
+"""Log failures, dead letters and other results of processing that need attention."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Sequence
+
+from consumer.handlers import Consumer
+from consumer.ledger import DeadLetter, Wait
+from consumer.processing.errors import brief, presentable
+from consumer.processing.outcomes import CRASH_REASONS, DEAD, DUPLICATE, PARKED, RETRY, Cause, Failure, Item, Limits
+from consumer.repeats import Kind, Repeats
+
+_log = logging.getLogger("consumer.process")  # the name is public: applications configure it
+
+#: Failures per event type and error class that are logged individually. The rest are summarized once per minute.
+_INDIVIDUAL_FAILURES = 3
+_REMINDER_SECONDS = 30.0
+_MAX_UNKNOWN_TYPES = 1000
+
+
+class Reporter:
+    """Writes the log records of one consumer, limiting repetition."""
+
+    def __init__(self, consumer: Consumer, limits: Limits) -> None:
+        self._consumer, self._limits = consumer, limits
+        self._failures, self._dead_letters = Repeats(_INDIVIDUAL_FAILURES), Repeats(float("inf"))
+        self._unknown_types: set[str] = set()
+        self._held_logged_at = float("-inf")
+
+    def committed(self, items: Iterable[Item]) -> None:
+        for item in items:
+            if item.outcome is DEAD and item.dead_letter:
+                self._dead_letter(item, item.dead_letter)
+            elif item.outcome is RETRY and item.wait and item.failure:
+                self._retry(item, item.wait, item.failure)
+            elif item.outcome is PARKED and item.event and item.handler is None:
+                self._no_handler(item.event.type)
+            elif item.outcome is DUPLICATE and item.failure and item.failure.cause is Cause.EVENT:
+                text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
+                _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
+
+    def summarize(self, immediately: bool = False) -> None:
+        """Log the number of failures that were not logged individually."""
+        for (event_type, _), number, last in self._failures.more(immediately):
+            _log.error(
+                "handler failed, and %d more of the same within a minute: %s, the last %s", number, event_type, last,
+                extra={"action": "handler_failed", "more": number},
+            )  # fmt: skip
+        self._dead_letters.more()
+
+    def held(self, items: Sequence[Item]) -> None:
+        if time.monotonic() >= self._held_logged_at + _REMINDER_SECONDS:
+            self._held_logged_at = time.monotonic()
+            _log.warning(
+                "%d deliveries stay pending: another transaction holds their ledger rows or versions (check "
+                "pg_stat_activity for a frozen process); the first is %s %s",
+                len(items), items[0].delivery.stream, items[0].delivery.receipt, extra={"action": "ledger_held"},
+            )  # fmt: skip
+
+    def commit_lost(self, item: Item) -> None:
+        text = "PostgreSQL lost the commit of %s in a crash or failover; it was not acknowledged and runs again"
+        _log_event(logging.WARNING, "commit_lost", text, item)
+
+    def transaction_ended(self, item: Item) -> None:
+        text = (
+            "the handler of %s ended the transaction in SQL. If that was a COMMIT, the event counts as applied "
+            "without the handler's later work; remove the statement"
+        )
+        _log_event(logging.ERROR, "transaction_ended", text, item)
+
+    def hook_failed(self, item: Item, error: Exception) -> None:
+        text = "a hook failed after the transaction of %s; the event's outcome stands and the hook is not retried"
+        _log_event(logging.ERROR, "hook_failed", text, item, error)
+
+    def hooks_skipped(self, item: Item) -> None:
+        text = "the result of committing %s is unknown; if the commit succeeded, its after-commit hooks do not run"
+        _log_event(logging.WARNING, "hooks_skipped", text, item)
+
+    def failure_not_written(self, item: Item, error: Exception | None = None) -> None:
+        text = "the failure of %s could not be recorded, so it stays pending"
+        _log_event(logging.ERROR, "failure_not_written", text, item, error)
+
+    def overdue(self, item: Item, exit_code: int) -> None:
+        text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; exiting with code {exit_code}"
+        _log_event(logging.CRITICAL, "handler_overdue", text, item)
+
+    def _retry(self, item: Item, wait: Wait, failure: Failure) -> None:
+        event, counted = item.event, "not counted"
+        if failure.cause is Cause.EVENT:
+            counted = f"attempt {wait.attempts} of {(item.handler or self._consumer).retry.attempts}"
+        elif failure.cause in CRASH_REASONS:
+            counted = f"start {wait.starts} of {self._limits.max_deliveries}"
+        summary = f"{event.id if event else item.delivery.receipt}: {brief(failure.error)}"
+        number = self._failures.meet(_kind(item, failure), summary)
+        if number <= _INDIVIDUAL_FAILURES:
+            _log.error(
+                "handler failed (%s), tried again in %.1f s: %s %s",
+                counted, wait.seconds, event and event.type, summary,
+                extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": wait.attempts},
+                exc_info=presentable(failure.error) if number == 1 and wait.tries == 1 else None,
+            )  # fmt: skip
+
+    def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
+        event, failure = item.event, item.failure
+        subject = f"{event.type} {event.id} of key {event.key!r}" if event else "what is no event"
+        is_first = failure is not None and self._dead_letters.meet(_kind(item, failure)) == 1
+        _log.error(
+            "put aside in dead_letters (%s): %s, %s %s: %s",
+            letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error,
+            extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
+            exc_info=presentable(failure.error) if failure and is_first else None,
+        )  # fmt: skip
+
+    def _no_handler(self, event_type: str) -> None:
+        if event_type not in self._unknown_types and len(self._unknown_types) < _MAX_UNKNOWN_TYPES:
+            self._unknown_types.add(event_type)
+            _log.warning(
+                "no handler for %r in consumer %s: such events are parked, and dead-lettered after %g s "
+                "(CONSUMER_NO_HANDLER_SECONDS); deploy a handler, or call Consumer.ignore(%r)",
+                event_type, self._consumer.name, self._limits.no_handler_seconds, event_type,
+                extra={"action": "no_handler"},
+            )  # fmt: skip
+
+
+def _log_event(level: int, action: str, text: str, item: Item, error: BaseException | None = None) -> None:
+    """Log `text`, whose one placeholder names the event."""
+    event, delivery = item.event, item.delivery
+    subject = f"{event.type} {event.id}" if event else f"{delivery.stream} {delivery.receipt}"
+    _log.log(
+        level, text + "%s", subject, f": {brief(error)}" if error else "",
+        extra={"action": action, "event_id": event and str(event.id)}, exc_info=error and presentable(error),
+    )  # fmt: skip
+
+
+def _kind(item: Item, failure: Failure) -> Kind:
+    return item.event.type if item.event else "", type(failure.error).__qualname__

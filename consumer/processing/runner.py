@@ -1,0 +1,277 @@
+"""Run a group of deliveries, one transaction per unit, and recover from the transactions that fail.
+
+Invariants:
+
+* An effect and its ledger row commit together, so running an item again is always safe.
+* An item gets its outcome only after COMMIT, and `Runner.run` returns only when every outcome is durable.
+* A failure is recorded in a second transaction. If the process dies before that, the event is delivered again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
+
+import psycopg
+
+from consumer.handlers import Consumer
+from consumer.processing import errors
+from consumer.processing.bookkeeping import Bookkeeper
+from consumer.processing.invocation import Invocation
+from consumer.processing.outcomes import APPLIED, DUPLICATE, HELD, STALE, Cause, Failure, Item, Outcome
+from consumer.processing.planning import Unit, plan
+from consumer.processing.reporting import Reporter
+from consumer.processing.transactions import Transactions
+from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
+from outbox.otel import handling, is_traced
+
+#: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
+_FLUSH_SECONDS = 0.05
+#: Immediate retries after a deadlock or serialization failure.
+_MAX_RERUNS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Callbacks:
+    """The worker's hooks into a run.
+
+    Attributes:
+        stopping: Checked before each unit. If it returns True, the remaining items get no outcome.
+        progress: Called after each unit.
+        starting: Called with the items of each handler call, and with none once the call is over.
+        overdue: Called from another thread with the items of a handler that cannot be interrupted.
+    """
+
+    stopping: Callable[[], bool] = lambda: False
+    progress: Callable[[], None] = lambda: None
+    starting: Callable[[Sequence[Item]], None] = lambda _: None
+    overdue: Callable[[Sequence[Item]], None] = lambda _: None
+
+
+class Runner:
+    """Processes one group of items.
+
+    Args:
+        durable: Every commit waits for the disk.
+
+    Attributes:
+        single_seconds: Time spent in the transactions of handlers that take one event.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        transactions: Transactions,
+        bookkeeper: Bookkeeper,
+        reporter: Reporter,
+        callbacks: Callbacks,
+        *,
+        durable: bool,
+    ) -> None:
+        self._consumer, self._transactions, self._bookkeeper = consumer, transactions, bookkeeper
+        self._reporter, self._callbacks, self._durable = reporter, callbacks, durable
+        self._is_traced = is_traced()
+        self._queue: deque[Unit] = deque()
+        self._needs_barrier = False
+        self._flushed_at = time.monotonic()
+        self.single_seconds = 0.0
+
+    def run(self, items: Sequence[Item]) -> None:
+        """Give each item an outcome, unless asked to stop.
+
+        Raises:
+            DatabaseUnavailable: Acknowledge nothing, and run the same items again later.
+        """
+        try:
+            self._confirm(items)  # outcomes from before an outage
+            self._plan(items)
+            searched_duplicates = False
+            while self._has_work():
+                unit, started = self._queue.popleft(), time.monotonic()
+                self._queue.extendleft(reversed(self._attempt(unit)))
+                self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
+                self._callbacks.progress()
+                # Duplicates come in runs, after a crash or a replay, so one lookup saves many transactions.
+                search = unit[0].outcome is DUPLICATE and not searched_duplicates
+                searched_duplicates |= search
+                # After a lost connection, lost commits must run again before any later event does.
+                is_due = search or not self._queue or not self._transactions.is_connected
+                if is_due and self._confirm(items, search_duplicates=search):
+                    self._plan(items)
+            self._confirm(items)
+        finally:
+            self._transactions.close()
+
+    def _plan(self, items: Sequence[Item]) -> None:
+        self._queue = deque(plan([item for item in items if item.outcome is None]))
+
+    def _has_work(self) -> bool:
+        return bool(self._queue) and (self._queue[0][0].failure is not None or not self._callbacks.stopping())
+
+    def _attempt(self, unit: Unit) -> list[Unit]:
+        """Run a unit's transaction. Return the units to run next in its place, if it failed."""
+        transactions = self._transactions
+        try:
+            claim = transactions.begin(unit)
+            outcomes = self._bookkeeper.write(transactions.raw, unit, claim)
+            running = [item for item, outcome in outcomes.items() if outcome is APPLIED]
+            if not running:
+                self._commit(outcomes, None)
+                return []
+            assert unit[0].handler is not None
+            invocation = transactions.invocation(unit[0].handler)
+        except (DatabaseUnavailable, SettingsError):
+            raise
+        except Exception as error:
+            transactions.rollback()
+            return self._after_ledger_error(unit, error)
+        self._callbacks.starting(running)
+        try:
+            self._call(invocation, running)
+            self._commit(outcomes, invocation)
+        except Exception as error:
+            transactions.rollback()
+            if invocation.escaped:
+                self._reporter.transaction_ended(running[0])
+                for item, outcome in outcomes.items():
+                    item.in_doubt = outcome
+            self._close(invocation, running[0], committed=None if running[0].in_doubt else False)
+            return self._after_handler_error(unit, running, error)
+        else:
+            self._close(invocation, running[0], committed=True)
+            return []
+        finally:
+            self._callbacks.starting(())
+
+    def _call(self, invocation: Invocation, items: Sequence[Item]) -> None:
+        events = [item.event for item in items if item.event]
+        for item in items:
+            item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
+        with handling(self._consumer.name, events, errors.brief) if self._is_traced else nullcontext():
+            overdue = partial(self._callbacks.overdue, items)
+            items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
+
+    def _commit(self, outcomes: dict[Item, Outcome], invocation: Invocation | None) -> None:
+        has_hooks = invocation is not None and invocation.has_after_commit_hooks
+        following = self._queue[0] if self._queue else None
+        durable = (
+            self._durable
+            or has_hooks  # they act outside the database, on the strength of this commit
+            or not (following or self._needs_barrier)  # cheaper than a barrier
+            or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
+            # The barrier only checks that a ledger row exists, which proves nothing about these.
+            or any(
+                item.waiting or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
+                for item, outcome in outcomes.items()
+            )
+        )
+        try:
+            last = invocation.deferred if invocation else None
+            self._transactions.commit(last, durable=durable, following=None if has_hooks else following)
+        except psycopg.Error as error:
+            if not self._transactions.is_connected:
+                for item, outcome in outcomes.items():
+                    item.in_doubt = item.in_doubt if outcome is DUPLICATE else outcome
+            handler = next(iter(outcomes)).handler
+            if invocation and handler and not handler.raw:  # Retry.reject_on may name SQLAlchemy's classes
+                raise errors.as_sqlalchemy(error) from error
+            raise
+        if durable and invocation:
+            self._flushed_at = time.monotonic()
+        for item, outcome in outcomes.items():
+            # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
+            item.unconfirmed = not durable or (outcome is DUPLICATE and not item.waiting)
+            item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
+            self._needs_barrier |= item.unconfirmed
+        self._reporter.committed(outcomes)
+
+    def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> None:
+        has_hooks = invocation.has_after_commit_hooks
+        if has_hooks and committed is None:
+            self._reporter.hooks_skipped(item)
+        with self._transactions.after_transaction() if has_hooks or not committed else nullcontext():
+            for error in invocation.close(committed=committed):
+                self._reporter.hook_failed(item, error)
+
+    def _confirm(self, items: Sequence[Item], *, search_duplicates: bool = False) -> bool:
+        """Pass the barrier if any outcome needs it. Return whether that changed which items remain to be run."""
+        checked = {
+            item: item.event.id
+            for item in items
+            if item.event and (item.unconfirmed or (search_duplicates and not (item.outcome or item.waiting)))
+        }
+        if not checked:
+            return False
+        try:
+            stored = self._transactions.barrier(list(checked.values()))
+        except psycopg.Error as error:
+            self._reconnect_or_raise(error)
+            return self._confirm(items, search_duplicates=search_duplicates)
+        self._needs_barrier, self._flushed_at, changed = False, time.monotonic(), False
+        for item, event_id in checked.items():
+            item.ledger_outcome, item.unconfirmed = stored.get(event_id), False
+            if item.outcome is None and item.ledger_outcome and not item.in_doubt:
+                item.outcome, changed = DUPLICATE, True
+            elif item.outcome and not item.ledger_outcome:
+                self._reporter.commit_lost(item)
+                item.outcome, item.reverted, changed = HELD if item.reverted else None, True, True
+        return changed
+
+    def _after_handler_error(self, unit: Unit, running: Unit, error: Exception) -> list[Unit]:
+        transactions, item = self._transactions, running[0]
+        lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
+        if errors.can_rerun(error) and item.reruns < _MAX_RERUNS:
+            item.reruns += 1
+            return [unit]
+        # A lost connection or an earlier handler's settings say nothing about this event, unless it fails again.
+        suspects_settings = transactions.is_reused and errors.may_be_caused_by_settings(error)
+        if not item.reconnected and (lost or (suspects_settings and transactions.has_session_settings())):
+            transactions.disconnect()
+            item.reconnected = True
+            return [unit]
+        if len(running) > 1:
+            return _halves(unit)
+        assert item.handler is not None
+        transient = isinstance(error, item.handler.retry.retry_on) or errors.is_transient(error)
+        item.failure = Failure(error, Cause.CONNECTION if lost else Cause.TRANSIENT if transient else Cause.EVENT)
+        others = [other for other in unit if other is not item]
+        return [[item], others] if others else [[item]]
+
+    def _after_ledger_error(self, unit: Unit, error: Exception) -> list[Unit]:
+        item = unit[0]
+        if errors.can_rerun(error) and item.reruns < _MAX_RERUNS:
+            item.reruns += 1
+            return [unit]
+        if timed_out := errors.timed_out(error):
+            if errors.sqlstate(error) != errors.LOCK_TIMEOUT:  # possibly a handler's statement_timeout
+                self._transactions.disconnect()
+            self._transactions.check_writable()  # a lock on the whole table is an outage
+            self._bookkeeper.lock_wait.shorten()
+        elif self._transactions.is_reused or errors.is_ledger_outage(error):
+            self._reconnect_or_raise(error)
+            return [unit]
+        if len(unit) > 1:
+            return _halves(unit)
+        if not timed_out and item.failure is None:  # PostgreSQL rejects one of the event's values
+            item.failure = Failure(error, Cause.EVENT)
+            return [unit]
+        if not timed_out:
+            self._reporter.failure_not_written(item, error)
+        item.outcome = HELD
+        return []
+
+    def _reconnect_or_raise(self, error: Exception) -> None:
+        """Discard the connection after a ledger error. Only on a new connection does the error prove an outage."""
+        self._transactions.disconnect()
+        if not self._transactions.is_reused:
+            raise errors.unavailable(error) from error
+
+
+def _halves(unit: Unit) -> list[Unit]:
+    """Split a failed batch, to isolate the events that cause the failure."""
+    middle = len(unit) // 2
+    return [unit[:middle], unit[middle:]]

@@ -1,0 +1,139 @@
+"""The Session that a handler receives, and its commit hooks.
+
+Service functions may commit it: that flushes, and the real COMMIT follows when the handler returns. The commit hooks
+run around the real COMMIT. SQLAlchemy has no documented way to fire them, so this module, and no other, uses
+``Session.dispatch``.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+import sqlalchemy
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.exc import FlushError
+
+from consumer.processing.guard import ABORTED, ROLLED_BACK
+from consumer.session_config import SessionConfig
+from outbox.errors import HandlerMisuse
+
+#: As in Session.commit(): flush hooks may create more changes, but not indefinitely.
+_MAX_FLUSHES = 100
+
+
+class HandlerSession(Session):
+    """A Session inside the consumer's transaction."""
+
+    #: Objects at the last commit(), or None before it. The identity map is weak, and commit hooks may inspect it.
+    _committed_objects: list[object] | None = None
+    _work_discarded = False
+
+    def begin(self, nested: bool = False) -> Any:
+        return super().begin(nested=True) if nested else _BeginBlock(self)
+
+    def commit(self) -> None:
+        """Flush and expire as a commit does, but leave the transaction open."""
+        self._committed_objects = list(self)
+        _flush_all(self)
+        if self.expire_on_commit:
+            self.expire_all()
+
+    def rollback(self) -> None:
+        """Roll back. The ledger row is part of the transaction, so the event fails even if the handler returns."""
+        self._work_discarded = True
+        super().rollback()
+
+    def close(self) -> None:
+        """Do nothing after commit(). Otherwise closing discards work, so it is a rollback."""
+        if self._committed_objects is None or _has_changes(self):
+            self.rollback()
+
+    def reset(self) -> None:
+        self.close()
+
+    def invalidate(self) -> None:
+        self.rollback()
+
+
+class _BeginBlock:
+    """The result of ``session.begin()``: ends with the session's commit() or rollback()."""
+
+    nested = False
+
+    def __init__(self, session: Session) -> None:
+        self.session, self.commit, self.rollback = session, session.commit, session.rollback
+
+    def __enter__(self) -> _BeginBlock:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        (self.commit if kind is None else self.rollback)()
+
+
+def open_session(config: SessionConfig, connection: sqlalchemy.Connection) -> HandlerSession:
+    """Create a Session that joins the connection's transaction."""
+    if config.schema_translate_map:
+        connection.execution_options(schema_translate_map=config.schema_translate_map)
+    # close_resets_only: a reference that outlives the handler must not reach the next event's transaction.
+    ours = {"bind": connection, "join_transaction_mode": "rollback_only", "autobegin": True, "close_resets_only": False}
+    return _session_class(config.classes)(**{**config.options, **ours})
+
+
+def before_commit(session: HandlerSession) -> None:
+    """Run the before_commit hooks and flush.
+
+    Raises:
+        HandlerMisuse: The handler discarded its work or left the transaction aborted.
+    """
+    if session.is_active and not session._work_discarded:
+        session.dispatch.before_commit(session)
+        _flush_all(session)
+    if session._work_discarded or not session.is_active:
+        raise HandlerMisuse(ROLLED_BACK if session._work_discarded else ABORTED)
+
+
+def has_after_commit_hooks(session: Session) -> bool:
+    return bool(session.dispatch.after_commit or session.dispatch.after_transaction_end)
+
+
+def close_session(session: HandlerSession, *, committed: bool | None) -> None:
+    """Run the hooks that follow a COMMIT or ROLLBACK (neither if `committed` is None), and close the Session."""
+    try:
+        if committed:
+            session.dispatch.after_commit(session)
+        elif committed is False and (transaction := session.get_transaction()):
+            if session.is_active:  # a failed flush has already run this hook
+                session.dispatch.after_rollback(session)
+            session.dispatch.after_soft_rollback(session, transaction)
+    finally:
+        Session.close(session)
+
+
+def most_derived(*classes: type) -> tuple[type, ...]:
+    """Return the classes without repeats and without ancestors of the others, for use as base classes."""
+    unique = dict.fromkeys(classes)
+    return tuple(kind for kind in unique if not any(other is not kind and issubclass(other, kind) for other in unique))
+
+
+@cache
+def _session_class(classes: tuple[type, ...]) -> type[HandlerSession]:
+    def get_bind(self: Session, *_: object, **__: object) -> object:
+        return self.bind  # a routing Session must not leave the transaction
+
+    # HandlerSession comes last, so that an overridden commit() runs and reaches it through super().
+    return type("HandlerSession", most_derived(*classes, HandlerSession), {"get_bind": get_bind})
+
+
+def _flush_all(session: Session) -> None:
+    while savepoint := session.get_nested_transaction():
+        savepoint.commit()
+    for _ in range(_MAX_FLUSHES):
+        session.flush()
+        if not (session.dispatch.after_flush or session.dispatch.after_flush_postexec) or not _has_changes(session):
+            return
+    raise FlushError(f"flush hooks still create changes after {_MAX_FLUSHES} flushes")
+
+
+def _has_changes(session: Session) -> bool:
+    return bool(session.new or session.dirty or session.deleted)

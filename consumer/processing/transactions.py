@@ -1,0 +1,284 @@
+"""The PostgreSQL transactions of one group of deliveries, on one connection.
+
+One event's COMMIT shares a round trip with the next event's BEGIN and ledger insert. A commit that is not durable is
+lost, together with its ledger row, if PostgreSQL crashes before the next flush. `barrier` forces that flush.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import time
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+import psycopg
+import sqlalchemy
+from psycopg.pq import PollingStatus, TransactionStatus
+from psycopg.pq.abc import PGcancelConn, PGresult
+
+from consumer.handlers import Registered
+from consumer.ledger import Claim, Connection, Ledger
+from consumer.processing.bookkeeping import LockWait
+from consumer.processing.django_orm import Aliases, AliasFinder
+from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.invocation import Invocation
+from consumer.processing.pipeline import Pipeline, Statement
+from consumer.processing.planning import Unit
+from outbox.errors import DatabaseUnavailable, SettingsError
+
+_COMMIT = Statement(b"COMMIT")
+_ASYNCHRONOUS = Statement(b"SET LOCAL synchronous_commit = off")
+#: Keys in Connection.info, which lasts as long as the driver connection.
+_PIPELINE, _USED = "consumer.pipeline", "consumer.used"
+#: Time allowed for a cancel request to reach PostgreSQL.
+_CANCEL_SECONDS = 2.0
+
+
+class Transactions:
+    """Begins and ends one transaction at a time. It takes a connection when it needs one, and keeps it until `close`.
+
+    Attributes:
+        raw: The psycopg connection of the latest transaction.
+        is_reused: A handler ran on the connection before this transaction, and may have left session settings.
+    """
+
+    raw: Connection
+
+    def __init__(self, engine: sqlalchemy.Engine, ledger: Ledger, lock_wait: LockWait) -> None:
+        self._engine, self._ledger, self._lock_wait = engine, ledger, lock_wait
+        self._connection: sqlalchemy.Connection | None = None
+        self._alias_finder = AliasFinder()
+        self._django: Aliases | None = None
+        # The unit whose transaction the last commit began, and the result of its ledger insert.
+        self._begun: tuple[Unit, PGresult | psycopg.Error] | None = None
+        self._aborted = self.is_reused = False
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and not self.raw.closed
+
+    def begin(self, unit: Unit) -> Claim | None:
+        """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
+        if self._begun and self._begun[0] is not unit:
+            self.rollback()
+        begun, self._begun = self._begun, None
+        self.is_reused = _USED in self._connect().info
+        if begun:
+            reply = begun[1]
+        elif opening := self._opening(unit):
+            results, error = self._pipeline.execute(opening)
+            reply = error or results[-1]
+        else:
+            return None  # psycopg sends BEGIN before the first statement
+        if isinstance(reply, psycopg.Error):
+            raise reply
+        return Claim(reply.get_value(0, 0))
+
+    def invocation(self, handler: Registered) -> Invocation:
+        """Prepare a handler call in the open transaction."""
+        connection = self._connect()
+        connection.info[_USED] = True
+        connection.begin()
+        return Invocation(handler, connection, self.raw, self._django, may_defer=True)
+
+    def commit(self, last: Statement | None, *, durable: bool, following: Unit | None) -> None:
+        """Execute `last`, commit, and begin the transaction of `following` where possible, all in one round trip.
+
+        Raises:
+            psycopg.Error: This transaction failed, or the connection was lost and it may have committed. An error in
+                the following transaction is raised by its `begin`.
+        """
+        assert self._connection is not None
+        closing = [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
+        opening = self._opening(following) if following and self._is_unmodified(self._connection) else []
+        results, error = self._pipeline.execute(closing + opening)
+        if error and len(results) < len(closing):
+            raise error
+        if following and opening and not self.raw.closed:
+            self._begun = following, error or results[-1]
+
+    @contextmanager
+    def after_transaction(self) -> Iterator[None]:
+        """A context for the hooks that follow a transaction. They may load objects, but a write would be lost."""
+        raw, read_only = self.raw, self.raw.read_only
+        if self.is_connected:
+            raw.read_only = True
+        try:
+            yield
+        finally:
+            self.rollback()
+            if self.is_connected:
+                raw.read_only = read_only
+
+    def rollback(self) -> None:
+        """Roll back any open transaction. If that fails, close the connection, which has the same effect."""
+        self._begun = None
+        if self._connection is None:
+            return
+        try:
+            if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
+                self.raw.rollback()
+                self._pipeline.deallocate()
+            self._connection.rollback()
+        except DATABASE_ERRORS:
+            self.disconnect()
+
+    def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+        """Make every commit so far durable, and return the outcome of each event that is in the ledger.
+
+        The rows are checked because the server may have crashed or failed over since their commits. Behind a pooler,
+        that does not even close the connection.
+        """
+        self.rollback()
+        self.is_reused = _USED in self._connect().info
+        check = self._encode(*self._ledger.barrier(ids, self._lock_wait.seconds))
+        results, error = self._pipeline.execute([Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED"), check, _COMMIT])
+        if error:
+            raise error
+        rows = results[1]
+        return {
+            ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
+        }
+
+    def has_session_settings(self) -> bool:
+        """Whether a handler has changed the connection's role or settings beyond its own transaction."""
+        try:
+            return self._ledger.session_is_changed(self.raw)
+        except psycopg.Error:
+            return True
+        finally:
+            self.rollback()
+
+    def check_writable(self) -> None:
+        """Raise DatabaseUnavailable unless the ledger accepts writes."""
+        self._connect()
+        try:
+            self._ledger.claim(self.raw, ())
+        except psycopg.Error as error:
+            self.disconnect()
+            raise unavailable(error) from error
+        self.rollback()
+
+    def close(self) -> None:
+        """Roll back and return the connection to the pool."""
+        self.rollback()
+        if self._connection is not None:
+            connection, self._connection = self._connection, None
+            connection.close()
+
+    def disconnect(self) -> None:
+        """Discard the connection."""
+        connection, self._connection, self._begun = self._connection, None, None
+        if connection is not None and not connection.closed:
+            connection.invalidate()
+            connection.close()
+
+    def abort(self) -> None:
+        """From another thread: make PostgreSQL roll back the open transaction, and refuse to begin another."""
+        self._aborted = True
+        if self._connection is None:
+            return
+        with suppress(psycopg.Error, OSError):
+            pgconn = self.raw.pgconn
+            request = pgconn.cancel_conn() if psycopg.capabilities.has_cancel_safe() else None
+            legacy = None if request else pgconn.get_cancel()  # libpq before 17
+            # Shut down first, so that the cancelled statement is not recorded as the event's failure.
+            with socket.socket(fileno=os.dup(pgconn.socket)) as line:
+                line.shutdown(socket.SHUT_RDWR)
+            if request:
+                _cancel(request)
+            elif legacy:
+                legacy.cancel()
+
+    def _connect(self) -> sqlalchemy.Connection:
+        if self._connection is not None and (self.raw.closed or not self._is_unmodified(self._connection)):
+            self.close()
+        if self._connection is None:
+            self._connection = self._check_out()
+        if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
+            raise DatabaseUnavailable("this process is exiting, and begins no more transactions")
+        return self._connection
+
+    def _check_out(self) -> sqlalchemy.Connection:
+        connection = connect(self._engine)
+        raw = self.raw = driver_connection(connection)
+        try:
+            self._django = self._alias_finder.find(raw)
+        except psycopg.Error as error:
+            connection.invalidate()
+            connection.close()
+            raise unavailable(error) from error
+        self._pipeline: Pipeline = connection.info.setdefault(_PIPELINE, Pipeline(raw))
+        self._options = connection.get_execution_options()
+        level = f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}" if raw.isolation_level else ""
+        self._begin = Statement(f"BEGIN{level}{' READ ONLY' if raw.read_only else ''}".encode())
+        return connection
+
+    def _is_unmodified(self, connection: sqlalchemy.Connection) -> bool:
+        """Whether the next event may share it. Execution options, such as a tenant's schema, must not carry over."""
+        return not connection.closed and connection.get_execution_options() is self._options
+
+    def _opening(self, unit: Unit) -> list[Statement]:
+        item = unit[0]
+        if len(unit) > 1 or item.event is None or item.waiting or not item.is_runnable:
+            return []
+        claim = self._ledger.claim_one(item.event.id, item.entity, item.version, self._lock_wait.seconds)
+        try:
+            return [self._begin, self._encode(*claim)]
+        except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
+            return []
+
+    def _encode(self, text: str, values: Sequence[str]) -> Statement:
+        encoding = self.raw.info.encoding
+        return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
+
+
+def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:
+    """Check out a connection.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL cannot be reached.
+        SettingsError: See `driver_connection`.
+    """
+    try:
+        connection = engine.connect()
+    except DATABASE_ERRORS as error:
+        raise unavailable(error) from error
+    try:
+        driver_connection(connection)
+    except SettingsError:
+        connection.close()
+        raise
+    return connection
+
+
+def driver_connection(connection: sqlalchemy.Connection) -> Connection:
+    """Return the psycopg connection under SQLAlchemy's.
+
+    Raises:
+        SettingsError: The engine uses another driver, or autocommit.
+    """
+    raw = connection.connection.driver_connection
+    if not isinstance(raw, psycopg.Connection):
+        raise SettingsError("the consumer's engine must use psycopg 3 (postgresql+psycopg://)")
+    if raw.autocommit:
+        raise SettingsError(
+            "the consumer's engine is in AUTOCOMMIT mode: an event's ledger row and its effect would not be one "
+            "transaction, and a crash between them would lose the event; leave isolation_level out"
+        )
+    return raw
+
+
+def _cancel(request: PGcancelConn) -> None:
+    """Send a cancel request with a deadline. The blocking call would stop every thread while the server hangs."""
+    events = {PollingStatus.READING: select.POLLIN, PollingStatus.WRITING: select.POLLOUT}
+    deadline = time.monotonic() + _CANCEL_SECONDS
+    request.start()
+    while (wanted := events.get(PollingStatus(request.poll()))) and (left := deadline - time.monotonic()) > 0:
+        poll = select.poll()
+        poll.register(request.socket, wanted)
+        poll.poll(left * 1000)
+    request.finish()

@@ -1,0 +1,76 @@
+"""The kind of Session that a handler asks for, through ``session_factory`` and its annotation."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, get_args, get_origin
+
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from outbox.errors import SettingsError
+
+
+@dataclass(frozen=True, slots=True)
+class SessionConfig:
+    """The classes and options of a handler's Session.
+
+    Attributes:
+        classes, async_classes: The Session and AsyncSession classes to derive from.
+        options: Keyword arguments of the Session.
+        schema_translate_map: That execution option of the factory's engine.
+        scoped: A scoped_session that refers to the handler's Session during the call.
+    """
+
+    classes: tuple[type, ...] = ()
+    async_classes: tuple[type, ...] = ()
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    schema_translate_map: Any = field(default=None, hash=False)
+    scoped: scoped_session[Any] | None = None
+
+    @classmethod
+    def from_factory(cls, factory: Any) -> SessionConfig:
+        """Read a sessionmaker, async_sessionmaker, scoped_session or Session subclass.
+
+        Raises:
+            SettingsError: The factory is none of these, or spans several engines.
+        """
+        if factory is None:
+            return cls()
+        if isinstance(factory, scoped_session):
+            return replace(cls.from_factory(factory.session_factory), scoped=factory)
+        if isinstance(factory, type) and (config := cls().with_class(factory)).classes:
+            return config
+        if not isinstance(factory, (sessionmaker, _asyncio_class("async_sessionmaker"))):
+            raise SettingsError(
+                "session_factory must be a sessionmaker, async_sessionmaker, scoped_session or Session subclass, "
+                f"not {type(factory).__name__}"
+            )
+        options = dict(factory.kw)
+        engines = {options.pop("bind", None), *(options.pop("binds", None) or {}).values()} - {None}
+        if len(engines) > 1 or options.get("twophase"):
+            raise SettingsError(
+                "session_factory uses several engines or two-phase commit, but a handler has one transaction in the "
+                "consumer's database; pass a sessionmaker for that database only"
+            )
+        translation = engines.pop().get_execution_options().get("schema_translate_map") if engines else None
+        sync_class = options.pop("sync_session_class", None)
+        config = cls(options=options, schema_translate_map=translation).with_class(factory.class_)
+        return config.with_class(sync_class.class_ if isinstance(sync_class, sessionmaker) else sync_class)
+
+    def with_class(self, kind: Any) -> SessionConfig:
+        """Add `kind` if it is a Session or AsyncSession class; ignore any other annotation."""
+        if get_origin(kind) is Annotated:
+            kind = get_args(kind)[0]
+        ancestors = getattr(kind, "__mro__", ())
+        if Session in ancestors:
+            return replace(self, classes=(*self.classes, kind))
+        if _asyncio_class("AsyncSession") in ancestors:
+            return replace(self, async_classes=(*self.async_classes, kind)).with_class(kind.sync_session_class)
+        return self
+
+
+def _asyncio_class(name: str) -> Any:
+    """Return a class of `sqlalchemy.ext.asyncio`, or () if that is not loaded. Importing it would require greenlet."""
+    return getattr(sys.modules.get("sqlalchemy.ext.asyncio"), name, ())
