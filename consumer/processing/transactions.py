@@ -64,9 +64,9 @@ class Transactions:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         if self._begun and self._begun[0] is not unit:
             self.rollback()
-        begun, self._begun = self._begun, None
         self.is_reused = _USED in self._connect().info
-        if begun:
+        begun, self._begun = self._begun, None
+        if begun and self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
             reply = begun[1]
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
@@ -79,7 +79,8 @@ class Transactions:
 
     def invocation(self, handler: Registered) -> Invocation:
         """Prepare a handler call in the open transaction."""
-        connection = self._connect()
+        connection = self._connection
+        assert connection is not None
         connection.info[_USED] = True
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
