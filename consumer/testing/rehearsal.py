@@ -1,0 +1,114 @@
+"""Deliver events to a consumer's handlers, repeatedly and in random order."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, cast
+
+from consumer.handlers import Consumer
+from consumer.ledger import Ledger
+from consumer.processing.bookkeeping import Bookkeeper, LockWait
+from consumer.processing.invocation import check_thread
+from consumer.processing.outcomes import Limits, Outcome
+from consumer.processing.outcomes import decode as decode_item
+from consumer.processing.runner import Callbacks, Runner
+from consumer.processing.transactions import Transactions
+from consumer.testing.events import stream_fields
+from consumer.testing.ledger import MemoryLedger
+from consumer.testing.results import Result, ResultReporter, Unfinished, raise_failures
+from consumer.testing.transactions import SessionTransactions
+from outbox.envelope import (
+    Event,
+)
+from outbox.transport import Delivery
+
+_SEEDS = 2**32
+
+
+class Rehearsal:
+    """A consumer with a ledger in memory, which it keeps from one `deliver` to the next.
+
+    Args:
+        consumer: the handlers to run.
+        session: makes what handlers get as their second argument, for each transaction anew or always the same: a SQLAlchemy
+            Session on any database (its transaction is committed or rolled back as in production), or a stand-in of yours.
+            Left out, they get None.
+    """
+
+    def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
+        self._consumer = consumer
+        self._ledger = MemoryLedger()
+        self._transactions = SessionTransactions(session or (lambda: None), self._ledger)
+        self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), Limits(), LockWait(0))
+        self._reporter = ResultReporter(consumer, Limits())
+        self._receipts = 0
+
+    def deliver(
+        self, *events: Event, times: int = 2, shuffled: bool = True, seed: int | None = None, strict: bool = True
+    ) -> Result:
+        """Deliver events or jobs, and run again what waits from before and may be run now. A job that is to run later runs now.
+
+        Args:
+            times: how often each is delivered.
+            shuffled: in random order, in batches of random sizes; otherwise as they are given, in one batch.
+            seed: the seed that an earlier call printed, for its order.
+            strict: raise what a handler raises, and refuse events that cannot be applied. False: see what the result says.
+
+        Raises:
+            Exception: the first that a handler raised. Everything has been delivered by then.
+            AssertionError: an event was put aside, or nobody handles its type.
+        """
+        result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
+        dice = random.Random(result.seed)
+        left = [self._delivery(event) for _ in range(times) for event in events]
+        if shuffled:
+            print(f"consumer.testing: the order is that of seed={result.seed}")  # pytest shows it where a test fails
+            dice.shuffle(left)
+        self._reporter.result, self._transactions.committed_events = result, result.recorded
+        self._run_waiting(self._ledger.wake_types(self._consumer), tried := Counter[int]())
+        while left:
+            size = dice.randint(1, len(left)) if shuffled else len(left)
+            self._process(left[:size])
+            left = left[size:]
+            self._run_waiting([], tried)
+        for number, wait in self._ledger.waits.items():
+            assert wait.event is not None
+            result.waiting.append(Unfinished(wait.event, self._ledger.waiting[number].reason, wait.error))
+        if strict:
+            raise_failures(result)
+        return result
+
+    def _delivery(self, event: Event) -> Delivery:
+        self._receipts += 1
+        return Delivery(event.topic, str(self._receipts), stream_fields(event))
+
+    def _run_waiting(self, woken: Iterable[int], tried: Counter[int]) -> None:
+        """Run what may be run, until it is done, waits for something else, or has failed often enough."""
+        due = set(woken)
+        while True:
+            due |= self._ledger.woken
+            self._ledger.woken.clear()
+            for row in self._ledger.waiting.values():
+                event = self._ledger.waits[row.id].event
+                handler = event and self._consumer.handler(event.type)
+                if row.reason == "failed" and handler and tried[row.id] < handler.retry.attempts:
+                    due.add(row.id)
+            rows = [row for row in self._ledger.waiting.values() if row.id in due]
+            if not rows:
+                return
+            tried.update(row.id for row in rows)
+            due.clear()
+            self._process(rows)
+
+    def _process(self, deliveries: Sequence[Delivery]) -> None:
+        check_thread(self._consumer)
+        items = [decode_item(delivery, self._consumer, Limits()) for delivery in deliveries]
+        transactions = cast(Transactions, self._transactions)
+        Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
+        self._reporter.add_to_result(items)
+        if any(item.outcome is Outcome.HELD for item in items):
+            raise AssertionError(
+                "the session's transactions fail, so that not even a failure can be written down; see the log"
+            )

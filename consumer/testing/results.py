@@ -1,0 +1,118 @@
+"""Collect and check the results of a rehearsal."""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from consumer.processing.outcomes import Item, Outcome
+from consumer.processing.reporting import Reporter
+from outbox.envelope import (
+    Envelope,
+    Event,
+    decode_json,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """One failed attempt to handle an event."""
+
+    event: Envelope
+    error: BaseException
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class Unfinished:
+    """An event that was not applied.
+
+    Attributes:
+        reason: as in ``dead_letters`` and ``message_failures``: ``rejected``, ``attempts``, ``no_key``, …; ``failed``,
+            ``no_handler``, ``gap``.
+        error: in words.
+    """
+
+    event: Envelope
+    reason: str
+    error: str | None = None
+
+
+@dataclass(slots=True)
+class Result:
+    """What became of the events of one `Rehearsal.deliver`, and of those that had waited.
+
+    Attributes:
+        seed: what the order was drawn from.
+        deliveries: how many deliveries and tries ended how.
+        failures: every time that a handler failed.
+        dead: what was put aside.
+        waiting: what still waits: for a handler, for the versions before it, or for another try.
+        recorded: what handlers recorded with `outbox.record` through SQLAlchemy, in transactions that were committed; jobs as
+            `outbox.Job`.
+        returned: the results of jobs, by their ids.
+    """
+
+    seed: int
+    deliveries: Counter[str] = field(default_factory=Counter)
+    failures: list[Failed] = field(default_factory=list)
+    dead: list[Unfinished] = field(default_factory=list)
+    waiting: list[Unfinished] = field(default_factory=list)
+    recorded: list[Event] = field(default_factory=list)
+    returned: dict[uuid.UUID, Any] = field(default_factory=dict)
+    _ended: dict[uuid.UUID, str] = field(default_factory=dict)
+
+    @property
+    def outcomes(self) -> Counter[str]:
+        """How many events ended how: ``{"applied": 2, "stale": 1}``."""
+        return Counter(self._ended.values())
+
+    def note(self, event: Envelope, outcome: str) -> None:
+        """A delivery of the event ended so."""
+        self.deliveries[outcome] += 1
+        if outcome != "duplicate" or event.id not in self._ended:
+            self._ended[event.id] = outcome
+
+    def outcome(self, event: Event | Envelope) -> str | None:
+        """How the event ended: applied, stale, ignored, dead, retry or parked; None: as nothing in this call."""
+        return self._ended.get(event.id)
+
+
+class ResultReporter(Reporter):
+    """Adds outcomes and errors to the `Result`, besides logging them."""
+
+    result: Result
+
+    def hook_failed(self, item: Item, error: Exception) -> None:
+        super().hook_failed(item, error)
+        assert item.event is not None
+        self.result.failures.append(Failed(item.event, error, 1))
+
+    def add_to_result(self, items: Sequence[Item]) -> None:
+        for item in items:
+            assert item.event is not None
+            self.result.note(item.event, str(item.outcome))
+            if item.failure:
+                tries = item.waiting.tries if item.waiting else 0
+                self.result.failures.append(Failed(item.event, item.failure.error, tries + 1))
+            if item.outcome is Outcome.APPLIED and item.result.json:
+                self.result.returned[item.event.id] = decode_json(item.result.json)
+            if item.outcome is Outcome.DEAD and item.dead_letter:
+                self.result.dead.append(Unfinished(item.event, item.dead_letter.reason, item.dead_letter.error))
+
+
+def raise_failures(result: Result) -> None:
+    hint = f"deliver(seed={result.seed}, …) repeats it; with strict=False the result tells"
+    for failure in result.failures:
+        with suppress(AttributeError):  # frozen dataclasses reject assignment
+            failure.error.add_note(f"with {failure.event.type} {failure.event.id}; {hint}")
+        raise failure.error
+    for some, what in ((result.dead, "was put aside"), (result.waiting, "waits")):
+        for each in some:
+            if each.reason != "gap" and result.outcome(each.event):  # or it waits from an earlier call
+                error = f" ({each.error})" if each.error else ""
+                raise AssertionError(f"{each.event.type} {each.event.id} {what}: {each.reason}{error}; {hint}")

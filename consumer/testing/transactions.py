@@ -1,0 +1,139 @@
+"""Run each handler in a savepoint of the test's Session."""
+
+from __future__ import annotations
+
+import sqlite3
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+import psycopg
+import sqlalchemy
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+
+from consumer.handlers import Execute, Registered
+from consumer.processing.django_orm import AliasFinder
+from consumer.processing.errors import brief
+from consumer.processing.guard import ENDED
+from consumer.processing.invocation import Invocation, execute
+from consumer.testing.ledger import MemoryLedger
+from consumer.testing.recording import capture_events
+from outbox.envelope import (
+    Event,
+)
+from outbox.errors import HandlerMisuse, SettingsError
+
+
+@cache
+def _placeholder_engine() -> sqlalchemy.Engine:
+    """An empty database that provides transactions when the test supplies no Session."""
+    return sqlalchemy.create_engine("sqlite://")
+
+
+class SessionTransactions:
+    """Replaces `Transactions`: each transaction is a savepoint in the test's Session, plus the ledger in memory."""
+
+    is_connected, is_reused = True, False
+
+    def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
+        self._factory, self._ledger = factory, ledger
+        self._alias_finder = AliasFinder()
+        self._listeners = ExitStack()
+        self._snapshot: dict[str, Any] | None = None  # the ledger at BEGIN, while a transaction is open
+        self._unreleased: SessionTransaction | None = None
+        self.committed_events: list[Event] = []
+
+    def begin(self, _unit: object) -> None:
+        self.close()
+        given = self._factory()
+        given = given() if isinstance(given, scoped_session) else given
+        if type(given).__name__.startswith("Async"):
+            raise SettingsError(
+                "session: must make a Session, not an AsyncSession; async handlers get one that is over it"
+            )
+        self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
+        self._session: Session = Session(_placeholder_engine()) if self._is_stand_in else given
+        self._has_own_work = self._session.in_transaction()
+        self.recorded: list[Event] = []
+        try:
+            self._session.flush()
+            self.connection = self._session.connection()
+        except sqlalchemy.exc.SQLAlchemyError as error:
+            raise SettingsError(f"session: it cannot begin a transaction: {brief(error)}") from error
+        self.raw: Any = self.connection.connection.driver_connection
+        if isinstance(self.raw, sqlite3.Connection) and not self.raw.in_transaction:
+            self.connection.exec_driver_sql("BEGIN")  # otherwise releasing the savepoint would commit
+        # A handler's rollback ends the inner savepoint; the outer one also covers anything that it does afterwards.
+        self._savepoint = self.connection.begin_nested()
+        self.connection.begin_nested()
+        self._snapshot = self._ledger.snapshot()
+        self._listeners.enter_context(capture_events(self.connection, self.recorded))
+
+    def invocation(self, handler: Registered) -> Invocation:
+        django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
+        return Invocation(self._adapted(handler), self.connection, self.raw, django)
+
+    def commit(self, *_: object, **__: object) -> None:
+        if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):
+            raise HandlerMisuse(ENDED)
+        self._end(commit=True)
+        self._snapshot = None
+        self.committed_events += self.recorded
+
+    def rollback(self) -> None:
+        if self._snapshot is not None:
+            vars(self._ledger).update(self._snapshot)
+            self._snapshot = None
+            try:
+                if not self._savepoint.is_active:
+                    raise HandlerMisuse(ENDED)
+                self._end(commit=False)
+            except Exception:
+                self._listeners.close()
+                self._session.rollback()
+
+    def after_transaction(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def barrier(self, _ids: object) -> Mapping[uuid.UUID, str]:
+        return self._ledger.outcomes
+
+    def _end(self, *, commit: bool) -> None:
+        self._listeners.close()
+        while self._savepoint.is_active and (savepoint := self.connection.get_nested_transaction()):
+            (savepoint.commit if commit else savepoint.rollback)()
+        if self._has_own_work or self._session.bind is self.connection:
+            self._session.commit()
+        else:  # bypass the test's Session, whose commit would run the application's hooks a second time
+            self.connection.connection.commit()
+            self._unreleased = self._session.get_transaction()
+
+    def close(self) -> None:
+        """Release the Session's connection, which after-commit hooks may have needed until now."""
+        self.rollback()
+        if self._unreleased is not None:
+            self._unreleased.close()
+            self._session.expire_all()
+            self._unreleased = None
+
+    disconnect = close
+
+    def _adapted(self, handler: Registered) -> Registered:
+        """Return the handler, wrapped to receive the stand-in if there is one."""
+        if not self._is_stand_in:
+            if handler.raw and not isinstance(self.raw, psycopg.Connection):
+                raise SettingsError("a handler with raw=True needs a session over psycopg, or a stand-in of yours")
+            return handler
+        given = self._stand_in
+
+        def function(event: Any, _: object) -> object:
+            result = handler.function(event, given)
+            if not isinstance(result, Execute):
+                return result
+            execute(result, given)
+            return None
+
+        return replace(handler, function=function)
