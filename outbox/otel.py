@@ -13,8 +13,7 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial, wraps
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -89,37 +88,41 @@ def is_traced() -> bool:
     return _tracer() is not None
 
 
-@contextmanager
-def handling(consumer: str, events: Sequence[Envelope], described: Callable[[Any], str]) -> Iterator[None]:
-    """A span around the call of a handler; its own spans, and the events that it records, are below it.
+class handling:
+    """A span around a handler call. It is the parent of the handler's own spans and of the events that it records.
+
+    A class, because `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
 
     Args:
-        described: what may be said of an error: its class, a colon, and more.
+        described: Formats an error for the span as its class, a colon and a message.
     """
-    tracer = _tracer()
-    if tracer is None:
-        yield
-        return
-    span, token = None, None
-    with _harmless():
-        from opentelemetry import context
-        from opentelemetry.trace import SpanKind, set_span_in_context
 
-        contexts = [(event.headers.get(TRACEPARENT), event.headers.get(TRACESTATE)) for event in events]
-        group = {"messaging.consumer.group.name": consumer}
-        span = _begin(tracer, SpanKind.CONSUMER, events[0].topic, [str(event.id) for event in events], contexts, group)
-        token = context.attach(set_span_in_context(span))
-    try:
-        yield
-    except BaseException as error:
-        _failed(span, partial(described, error))
-        raise
-    finally:
+    def __init__(self, consumer: str, events: Sequence[Envelope], described: Callable[[Any], str]) -> None:
+        self._consumer, self._events, self._described = consumer, events, described
+        self._span: Span | None = None
+        self._detach: Callable[[], None] = lambda: None
+
+    def __enter__(self) -> None:
+        tracer, events = _tracer(), self._events
+        if tracer is None:
+            return
         with _harmless():
-            if token is not None:
-                context.detach(token)
-            if span is not None:
-                span.end()
+            from opentelemetry import context
+            from opentelemetry.trace import SpanKind, set_span_in_context
+
+            ids = [str(event.id) for event in events]
+            contexts = [(event.headers.get(TRACEPARENT), event.headers.get(TRACESTATE)) for event in events]
+            group = {"messaging.consumer.group.name": self._consumer}
+            self._span = _begin(tracer, SpanKind.CONSUMER, events[0].topic, ids, contexts, group)
+            self._detach = partial(context.detach, context.attach(set_span_in_context(self._span)))
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is not None:
+            _failed(self._span, partial(self._described, error))
+        with _harmless():
+            self._detach()
+            if self._span is not None:
+                self._span.end()
 
 
 _Publish = TypeVar("_Publish", bound=Callable[..., Any])

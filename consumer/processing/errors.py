@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from pathlib import PurePath
-from traceback import walk_tb
+from traceback import format_exception, walk_tb
 from typing import Final
 
 import psycopg
@@ -163,6 +163,8 @@ def presentable(error: BaseException) -> BaseException:
     """Return the error in a form that is safe to log: printable, and with no values in chained database errors."""
     try:
         str(error).encode()
+        bool(error)  # logging tests its truth value
+        format_exception(error)
     except KeyboardInterrupt:
         raise
     except BaseException:  # lone surrogates, or whatever its class does

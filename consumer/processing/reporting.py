@@ -129,8 +129,9 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
     event, delivery = item.event, item.delivery
     subject = f"{event.type} {event.id}" if event else f"{delivery.stream} {delivery.receipt}"
     _log.log(
-        level, text + "%s", subject, f": {brief(error)}" if error else "",
-        extra={"action": action, "event_id": event and str(event.id)}, exc_info=error and presentable(error),
+        level, text + "%s", subject, "" if error is None else f": {brief(error)}",
+        extra={"action": action, "event_id": event and str(event.id)},
+        exc_info=None if error is None else presentable(error),
     )  # fmt: skip
 
 

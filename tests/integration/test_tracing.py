@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from consumer import Consumer
+from consumer import Consumer, Retry
 from consumer.processing.outcomes import Outcome
 from outbox import Event, Job, jobs, otel, record, record_async
 from outbox.envelope import MAX_HEADERS
@@ -116,6 +117,25 @@ def test_one_trace_from_the_producer_through_the_relay_to_the_handler(site: Site
     (receipt,) = named(spans, "publish receipts")
     assert links(receipt) == [own.context.span_id]
     assert receipt.context.trace_id == here.trace_id
+
+
+def test_frozen_dataclass_exception_survives_the_span(site: Site, spans: InMemorySpanExporter) -> None:
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        reason: str
+
+    shop = Consumer("shop", topics=[TOPIC], retry=Retry(reject_on=(Declined,)))
+
+    @shop.on("credited")
+    def credit(event: Any, session: Session) -> None:
+        raise Declined("limit")
+
+    site.record(event())
+    site.relay().run_once()
+    consume(site, shop, 1)
+    assert site.sql.execute("SELECT reason FROM public.dead_letters").fetchall() == [("rejected",)]
+    (span,) = named(spans, f"process {TOPIC}")
+    assert (span.attributes or {})["error.type"] == "Declined"
 
 
 def test_a_batch_links_to_all_of_its_events(site: Site, spans: InMemorySpanExporter) -> None:
