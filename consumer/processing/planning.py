@@ -28,7 +28,7 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:
                 batch_of_key.pop(_key(member), None)
-            yield sorted(batch, key=_key)
+            yield _sorted_batch(batch)
         if item.is_single:
             yield [item]
         else:
@@ -36,11 +36,18 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
             if event.key is not None:
                 batch_of_key[event.key] = event.type
     for batch in batches.values():
-        yield sorted(batch, key=_key)
+        yield _sorted_batch(batch)
+
+
+def _sorted_batch(batch: Unit) -> Unit:
+    """Sort by key, so that concurrent batches do not deadlock.
+
+    With `Order.LATEST` the newest version comes first, so that older ones stay stale when a failed batch is split.
+    """
+    return sorted(batch, key=lambda item: (_key(item), -item.version if item.entity else 0))
 
 
 def _key(item: Item) -> str:
-    """The sort key within a batch. A common order keeps concurrent batches from deadlocking."""
     return (item.event.key or "") if item.event else ""
 
 
