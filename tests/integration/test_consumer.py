@@ -28,9 +28,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from consumer import Consumer, Envelope, Order, Retry, process
+from consumer import Consumer, Envelope, Order, Retry
 from consumer.ledger import Ledger
 from consumer.process import Outcome, Processor
+from consumer.processing import transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import schema as schemas
@@ -112,6 +113,14 @@ class Database:
     @property
     def dead(self) -> list[str]:
         return self.all("SELECT reason FROM public.dead_letters WHERE consumer = %s ORDER BY id", self.consumer)
+
+
+def stored_outcomes(
+    ledger: Ledger, connection: psycopg.Connection[Any], ids: Sequence[uuid.UUID]
+) -> dict[uuid.UUID, str]:
+    """Look up events with the barrier's statement."""
+    statement, values = ledger.barrier(ids, 2.0)
+    return {ids[position]: outcome for position, outcome in psycopg.RawCursor(connection).execute(statement, values)}
 
 
 def again(processor: Processor, database: Database) -> list[Outcome | None]:
@@ -203,8 +212,7 @@ def test_a_batch_ends_in_one_outcome_each(database: Database, engine: sqlalchemy
     assert len(database.dead) == 3  # the undecodable one is put aside once
 
 
-def test_what_has_not_started_when_asked_to_stop_is_left_out(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Without its ledger row, version, or any other trace."""
+def test_stopping_leaves_no_trace_of_unstarted_events(database: Database, engine: sqlalchemy.Engine) -> None:
     once = uuid7()
     batch = deliveries(
         entry(id=once),
@@ -216,18 +224,11 @@ def test_what_has_not_started_when_asked_to_stop_is_left_out(database: Database,
         entry("noise"),
         entry(data=b"{"),
     )
-    processor, left = Processor(wallet(), engine), [None] * 5
-    assert processor.process(batch, lambda: True) == [*left, DUPLICATE, IGNORED, DEAD]
+    processor, left = Processor(wallet(), engine), [None] * 6
+    assert processor.process(batch, lambda: True) == [*left, IGNORED, None]
     assert database.processed == {}
     calls = iter([False, False])
-    assert processor.process(batch, lambda: next(calls, True)) == [
-        APPLIED,
-        APPLIED,
-        *left[2:],
-        DUPLICATE,
-        IGNORED,
-        DEAD,
-    ]
+    assert processor.process(batch, lambda: next(calls, True)) == [APPLIED, APPLIED, *left[2:], IGNORED, None]
     assert database.processed == {"applied": 2}
     assert database.all("SELECT key, version FROM public.entity_versions WHERE version > 0") == [("A", 2)]
     assert processor.process(batch[:5]) == [DUPLICATE, DUPLICATE, STALE, APPLIED, STALE]
@@ -566,17 +567,13 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
 
 
 MISUSES: dict[str, Callable[[Any], Any]] = {
-    "commit": lambda session: session.commit(),
     "rollback": lambda session: session.rollback(),
     "close": lambda session: session.close(),
-    "commit the connection": lambda session: session.connection().commit(),
     "roll the connection back": lambda session: session.connection().rollback(),
-    "commit the driver's": lambda session: session.connection().connection.driver_connection.commit(),
     "roll the driver's back": lambda session: session.connection().connection.driver_connection.rollback(),
     "close the driver's": lambda session: session.connection().connection.driver_connection.close(),
 }
 RAW_MISUSES: dict[str, Callable[[Any], Any]] = {
-    "commit": lambda connection: connection.commit(),
     "rollback": lambda connection: connection.rollback(),
     "close": lambda connection: connection.close(),
 }
@@ -626,14 +623,42 @@ def test_a_raw_handler_that_ends_its_connection_applies_nothing(
     assert _misused(misuse, True, database, engine) == [APPLIED, RETRY, APPLIED]
 
 
-@pytest.mark.parametrize("method", ["commit", "rollback", "close"])
-def test_misuse_is_named(
-    method: str, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("method", ["rollback", "close"])
+def test_rollback_or_close_fails_the_event_with_handler_misuse(
+    method: str, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     consumer = Consumer("ledger", topics=[TOPIC])
     consumer.on("credited")(lambda event, session: getattr(session, method)())
     assert Processor(consumer, engine).process(deliveries(entry())) == [RETRY]
-    assert f"HandlerMisuse: a handler must not {method} the session" in caplog.text
+    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
+
+
+COMMITS: dict[str, Callable[[Any], Any]] = {
+    "session": lambda session: session.commit(),
+    "connection": lambda session: session.connection().commit(),
+    "driver": lambda session: session.connection().connection.driver_connection.commit(),
+    "raw": lambda connection: connection.commit(),
+}
+
+
+@pytest.mark.parametrize("target", COMMITS)
+def test_commit_in_a_handler_is_deferred_until_it_returns(
+    target: str, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+
+    @consumer.on("credited", raw=target == "raw")
+    def handler(event: Envelope, given: Any) -> None:
+        insert = "INSERT INTO public.effects (consumer) VALUES ('ledger')"
+        for _ in range(2):
+            given.execute(insert if target == "raw" else text(insert))
+            COMMITS[target](given)
+        if event.key == "B":
+            raise RuntimeError("after commit()")
+
+    batch = deliveries(*(entry(subject=key) for key in "ABC"))
+    assert Processor(consumer, engine).process(batch) == [APPLIED, RETRY, APPLIED]
+    assert (database.effects, database.processed) == (4, {"applied": 2, "waiting": 1})
 
 
 def _batch_of_ten(
@@ -714,7 +739,7 @@ def test_pending_changes_are_flushed_so_that_the_right_event_is_named(
     database.connection.execute("INSERT INTO public.names VALUES ('b')")
     batch = deliveries(*(entry("named", {"name": name}, subject=name) for name in "abc"))
     assert Processor(consumer, engine).process(batch) == [APPLIED, RETRY, APPLIED]
-    assert started == [*"ab", *"ac"]  # up to b's, and without b
+    assert started == [*"abc"]
     failed = [r for r in caplog.records if getattr(r, "action", "") == "handler_failed"]
     assert [r.event_id for r in failed] == [batch[1].fields[b"id"].decode()]  # type: ignore[attr-defined]
     assert database.all("SELECT name FROM public.names ORDER BY name") == ["a", "b", "c"]
@@ -785,7 +810,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
             ledger = Ledger("ledger")
             for _ in range(12):
                 absent = {uuid.uuid4() for _ in range(200)}
-                assert ledger.present(connection, present | absent) == present
+                assert stored_outcomes(ledger, connection, [*present, *absent]).keys() == present
                 assert ledger.claim(connection, present | absent) == absent
             has_counted(connection)
             connection.execute("SELECT 1")
@@ -910,10 +935,10 @@ def test_the_time_that_handlers_take_is_known(database: Database, engine: sqlalc
         assert 0.05 * number <= processor.handler_seconds < 0.05 * number + 5
 
 
-def test_who_is_cut_begins_no_transaction_any_more(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_aborted_processor_begins_no_transaction(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(wallet(), engine)
-    processor.cut()  # nothing is at work
-    with pytest.raises(DatabaseUnavailable, match="begins no transaction any more"):
+    processor.abort()
+    with pytest.raises(DatabaseUnavailable):
         processor.process(deliveries(entry()))
     assert database.processed == {}
 
@@ -921,7 +946,7 @@ def test_who_is_cut_begins_no_transaction_any_more(database: Database, engine: s
 def test_a_server_that_hangs_when_a_statement_is_to_be_cancelled_is_not_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(process, "_CANCEL_SECONDS", 0.05)
+    monkeypatch.setattr(transactions, "_CANCEL_SECONDS", 0.05)
     done: list[str] = []
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -930,6 +955,6 @@ def test_a_server_that_hangs_when_a_statement_is_to_be_cancelled_is_not_waited_f
             finish=lambda: done.append("finish"),
         )  # fmt: skip
         began = time.monotonic()
-        process._cancel(request)
+        transactions._cancel(request)
     assert 0.05 <= time.monotonic() - began < 30
     assert done == ["start", "finish"]

@@ -28,16 +28,16 @@ import psycopg
 import pydantic
 import pytest
 import sqlalchemy
-from consumer.calls import HandlerSession
 from sqlalchemy import ForeignKey, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession, async_object_session
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
-from consumer import Consumer, Envelope, Retry, calls, first_time_async
+from consumer import Consumer, Envelope, Retry, first_time_async
 from consumer.crew import Crew
 from consumer.notes import notes
 from consumer.process import Outcome
+from consumer.processing.invocation import Invocation, close_thread
 from consumer.processing.processor import OVERDUE, Processor
 from consumer.processing.transactions import driver_connection
 from consumer.settings import ConsumerSettings
@@ -90,7 +90,7 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
     yield made
     made.dispose()
-    calls.close()
+    close_thread()
 
 
 @pytest.fixture
@@ -105,12 +105,14 @@ def call(engine: sqlalchemy.Engine) -> Called:
         assert handler is not None
         with engine.connect() as connection:
             raw = driver_connection(connection)
-            session = HandlerSession(bind=connection, join_transaction_mode="rollback_only")
+            connection.execute(text("SELECT 1"))  # begins the transaction, as the ledger insert would
+            invocation, committed = Invocation(handler, connection, raw), False
             try:
-                with connection.begin(), raw.transaction(), connection.begin_nested():
-                    calls.call(handler, events or [event()], session, raw, overdue)
+                invocation.run(events or [event()], overdue)
+                raw.commit()
+                committed = True
             finally:
-                session.discard()
+                assert invocation.close(committed=committed) == []
 
     return run
 
@@ -270,11 +272,11 @@ def test_a_thread_has_one_loop_until_it_is_closed(call: Called) -> None:
     call(handler)
     call(handler)
     assert loops[0] is loops[1]
-    calls.close()
+    close_thread()
     assert loops[0].is_closed()
     call(handler)
     assert loops[2] is not loops[0]
-    other = threading.Thread(target=lambda: (call(handler), calls.close()))
+    other = threading.Thread(target=lambda: (call(handler), close_thread()))
     other.start()
     other.join(30)
     assert loops[3] is not loops[2]
@@ -298,23 +300,36 @@ def test_in_a_thread_whose_loop_runs_nothing_is_blamed_on_events(engine: sqlalch
 # --- async: what does not ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("method", ["commit", "rollback", "close", "aclose", "reset", "invalidate", "connection"])
-def test_its_transaction_is_the_consumers(method: str, call: Called, engine: sqlalchemy.Engine) -> None:
+@pytest.mark.parametrize("method", ["rollback", "close", "aclose", "reset", "invalidate", "connection"])
+def test_async_session_misuse_fails_the_event(method: str, call: Called, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         await credit(event, session)
         await getattr(session, method)()
 
-    with pytest.raises(HandlerMisuse, match="session"):
+    with pytest.raises(HandlerMisuse):
         call(handler)
     assert balance(engine) == 0
 
 
-def test_the_session_is_not_closed_as_a_context_manager_either(call: Called, engine: sqlalchemy.Engine) -> None:
+def test_async_commit_is_deferred_until_the_handler_returns(call: Called, engine: sqlalchemy.Engine) -> None:
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        await credit(event, session)
+        await session.commit()
+        if event.payload == 5:
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        call(handler, event(5))
+    call(handler, event(1))
+    assert balance(engine) == 1
+
+
+def test_leaving_the_session_context_without_commit_fails_the_event(call: Called, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         async with session:
             await credit(event, session)
 
-    with pytest.raises(HandlerMisuse, match="must not close"):
+    with pytest.raises(HandlerMisuse):
         call(handler)
     assert balance(engine) == 0
 
@@ -358,7 +373,7 @@ def test_tasks_that_do_not_end_never_see_the_next_handler(
 ) -> None:
     from consumer.processing import event_loop as loops
 
-    monkeypatch.setattr(loops, "_STUBBORN_SECONDS", 0.05)
+    monkeypatch.setattr(loops, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []
 
     async def stubborn() -> None:
@@ -383,7 +398,7 @@ def test_tasks_that_do_not_end_never_see_the_next_handler(
     assert balance(engine) == 1
 
 
-@pytest.mark.parametrize("error", [asyncio.CancelledError, SystemExit, GeneratorExit, psycopg.Rollback])
+@pytest.mark.parametrize("error", [asyncio.CancelledError, SystemExit, GeneratorExit])
 def test_whatever_it_raises_is_a_failure_of_its_event(
     error: type[BaseException], call: Called, engine: sqlalchemy.Engine
 ) -> None:
@@ -396,6 +411,19 @@ def test_whatever_it_raises_is_a_failure_of_its_event(
     assert balance(engine) == 0
     call(credit)
     assert balance(engine) == 1
+
+
+def test_psycopg_rollback_exception_fails_the_event(engine: sqlalchemy.Engine) -> None:
+    consumer = Consumer("kinds", topics=["accounts"])
+
+    @consumer.on("credited")
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        await credit(event, session)
+        await session.flush()
+        raise psycopg.Rollback
+
+    assert Processor(consumer, engine).process([delivery("credited")]) == [Outcome.RETRY]
+    assert (balance(engine), Failures(engine).waiting) == (0, [("Rollback", 1)])
 
 
 def test_a_caught_database_error_is_named(call: Called) -> None:
@@ -434,9 +462,7 @@ async def swallow_it_too(event: Envelope, session: AsyncSession) -> None:
         (swallow_it_too, "HandlerMisuse"),
     ],
 )  # fmt: skip
-def test_an_error_in_a_flush_is_the_one_that_is_told_and_costs_the_others_nothing(
-    handler: Any, says: str, engine: sqlalchemy.Engine
-) -> None:
+def test_flush_error_fails_only_its_own_event(handler: Any, says: str, engine: sqlalchemy.Engine) -> None:
     runs: list[uuid.UUID] = []
 
     def credit_plainly(event: Envelope, session: Session) -> None:
@@ -449,7 +475,7 @@ def test_an_error_in_a_flush_is_the_one_that_is_told_and_costs_the_others_nothin
     outcomes = Processor(consumer, engine).process([delivery("credited"), delivery("failing"), delivery("credited")])
     assert outcomes == [Outcome.APPLIED, Outcome.RETRY, Outcome.APPLIED]
     assert balance(engine) == 2
-    assert len(runs) in (3, 5)  # the one before the failing one twice; both once more where a change was sent later
+    assert len(runs) == 2
     with engine.connect() as connection:
         found = connection.execute(text("SELECT error_class, error, attempts FROM message_failures")).one()
     assert found.error_class == says
@@ -742,7 +768,7 @@ held = os.pipe()
 
 @consumer.on("credited")
 def credited(event, session):
-    "Done, and rolled back with the batch."
+    pass
 
 def hang(event, session):
     for handler in logging.getLogger().handlers:
@@ -768,23 +794,24 @@ def _hangs(database_url: str, *how: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(program, capture_output=True, text=True, timeout=100, cwd=Path(__file__).parents[2])
 
 
-def test_a_process_whose_handler_nothing_ends_writes_it_down_and_ends(
-    database_url: str, engine: sqlalchemy.Engine
-) -> None:
+def test_uninterruptible_handler_records_a_timeout_and_exits(database_url: str, engine: sqlalchemy.Engine) -> None:
     done = _hangs(database_url)
     assert done.returncode == OVERDUE
-    assert "CRITICAL:consumer.process:the handler of hangs 0199a0a0-0000-7000-8000-000000000002 goes on" in done.stderr
+    assert "CRITICAL:consumer.process:the handler of hangs 0199a0a0-0000-7000-8000-000000000002" in done.stderr
     assert Failures(engine).waiting == [("HandlerTimeout", 1)]
-    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages") == [
-        ("0199a0a0-0000-7000-8000-000000000002", "waiting")
+    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages ORDER BY 1") == [
+        ("0199a0a0-0000-7000-8000-000000000001", "applied"),
+        ("0199a0a0-0000-7000-8000-000000000002", "waiting"),
     ]
     assert _hangs(database_url).returncode == 0  # delivered again: it waits, and is not called before it is due
 
 
-def test_of_a_batch_nobody_is_blamed_for_it(database_url: str, engine: sqlalchemy.Engine) -> None:
+def test_uninterruptible_batch_handler_records_no_failure(database_url: str, engine: sqlalchemy.Engine) -> None:
     assert _hangs(database_url, "batch").returncode == OVERDUE
     assert Failures(engine).waiting == []
-    assert Failures(engine).all("SELECT * FROM processed_messages") == []
+    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages") == [
+        ("0199a0a0-0000-7000-8000-000000000001", "applied")
+    ]
 
 
 @pytest.mark.long

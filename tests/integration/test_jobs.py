@@ -24,7 +24,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import schema as schemas
 from outbox.envelope import uuid7
-from outbox.errors import TransportUnavailable
+from outbox.errors import DatabaseUnavailable, TransportUnavailable
 from outbox.transport import Delivery, MemoryTransport, Settled
 from tests.waiting import eventually
 
@@ -125,21 +125,25 @@ def drain(worker: Worker, done: Callable[[], bool]) -> None:
 # --- how they end --------------------------------------------------------------------------------------------------
 
 
-def test_of_jobs_that_the_ledger_cannot_be_asked_about_the_known_ones_alone_stay(
+def test_job_result_survives_an_outage_at_the_barrier(
     db: psycopg.Connection[Any], database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PostgreSQL goes away just after the commit."""
 
-    def away(*_: object) -> None:
+    def unavailable(*_: object) -> None:
         raise psycopg.OperationalError("server closed the connection")
 
     consumer, new, known = mailer(), uuid7(), uuid7()
-    consumer.job("send")(lambda job, session: None)
+    consumer.job("send")(lambda job, session: "sent")
     put_in_ledger(db, known, "applied")
-    monkeypatch.setattr(Ledger, "outcomes", away)
     engine = schemas.engine(database_url, "test")
     jobs = [Delivery(QUEUE, str(n), {b"id": str(n).encode(), b"type": b"send", b"data": b"0"}) for n in (new, known)]
-    assert Processor(consumer, engine).process(jobs) == [Outcome.APPLIED, Outcome.HELD]
+    processor = Processor(consumer, engine)
+    with monkeypatch.context() as patched:
+        patched.setattr(Ledger, "barrier", unavailable)
+        with pytest.raises(DatabaseUnavailable):
+            processor.run(jobs)
+    results = [(item.outcome, item.result.json) for item in processor.run(jobs)]
+    assert results == [(Outcome.APPLIED, b'"sent"'), (Outcome.DUPLICATE, None)]
     engine.dispose()
 
 

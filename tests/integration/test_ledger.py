@@ -15,6 +15,7 @@ from consumer import ledger as ledgers
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, Selection, Wait
 from outbox.envelope import Envelope, uuid7
 from outbox.transport import Delivery
+from tests.integration.test_consumer import stored_outcomes
 
 TOPIC = "accounts"
 KEY = Entity(TOPIC, "", "A")
@@ -105,9 +106,8 @@ def test_consumers_in_the_same_tables_leave_each_other_alone(connect: Callable[[
     assert OURS.delete_dead(connection, later, 0, 9) == 1
     assert OURS.forget_consumer(connection, 0) == (1, None)
 
-    assert THEIRS.outcomes(connection, ids) == dict.fromkeys(ids, "applied")
-    assert OURS.outcomes(connection, ids) == {first[1].id: "dead"}
-    assert OURS.present(connection, ids) == {first[1].id}
+    assert stored_outcomes(THEIRS, connection, ids) == dict.fromkeys(ids, "applied")
+    assert stored_outcomes(OURS, connection, ids) == {first[1].id: "dead"}
     assert [ledger.lock_versions(connection, [KEY]) for ledger in (OURS, THEIRS)] == [{KEY: 5}, {KEY: None}]
     assert THEIRS.lately_dead(connection, 60, 9) == 1
     assert THEIRS.forget_consumer(connection, 3600)[0] == 0
@@ -214,7 +214,7 @@ def test_only_this_event_of_this_consumer_is_cancelled(connect: Callable[[], Con
     assert operations.cancel(connection, done) == ("applied", False)
     assert operations.cancel(connection, unknown) == (None, True)
     ids = [job[1].id, other[1].id]
-    assert [list(ledger.outcomes(connection, [each]).values()) for ledger in (OURS, THEIRS) for each in ids] == [
+    assert [list(stored_outcomes(ledger, connection, [each]).values()) for ledger in (OURS, THEIRS) for each in ids] == [
         ["cancelled"], ["waiting"], ["waiting"], ["waiting"],
     ]  # fmt: skip
     assert [ledger.number_waiting(connection, 9) for ledger in (OURS, THEIRS)] == [1, 2]

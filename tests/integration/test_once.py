@@ -27,7 +27,7 @@ from outbox import NoTransaction, SchemaError, SettingsError, schema
 from outbox.errors import InvalidKey
 from tests.faults.bouncer import Bouncer
 from tests.faults.proxy import Proxy, port_of, through
-from tests.integration.test_consumer import deliveries, entry
+from tests.integration.test_consumer import deliveries, entry, stored_outcomes
 from tests.integration.test_writer import ASYNC, SYNC, Doing, dialect, opened, opened_async
 from tests.waiting import eventually
 
@@ -433,7 +433,7 @@ def test_no_consumer_takes_a_key_for_an_event(url: str) -> None:
     with psycopg.connect(url) as outbox, psycopg.connect(url) as ledger:
         report = reconcile(consumer, outbox, ledger, since=now - timedelta(days=1), now=now)
         assert (report.compared, list(report.missing), list(report.extra)) == (0, [], [])
-        assert Ledger(SCOPE).present(ledger, [event_id]) == set()
+        assert stored_outcomes(Ledger(SCOPE), ledger, [event_id]) == {}
         assert Ledger(SCOPE).claim(ledger, [event_id]) == {event_id}
 
 

@@ -486,7 +486,7 @@ def test_a_type_that_nobody_knows_is_said_once(
     processor.process(deliveries(entry("B"), first=5))
     told = [record.getMessage()[:18] for record in caplog.records if getattr(record, "action", "") == "no_handler"]
     assert told == ["no handler for 'B'", "no handler for 'C'"]
-    processor._unknown.update(map(str, range(1000)))  # somebody makes types up
+    processor.reporter._unknown_types.update(map(str, range(1000)))  # somebody makes types up
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
     assert not caplog.records
@@ -535,10 +535,11 @@ def applied(database: Database) -> list[int]:
     return [int(n) for n in database.all("SELECT amount FROM public.effects ORDER BY ctid")]
 
 
-def test_next_is_one_after_the_other_over_all_types(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_next_orders_versions_across_event_types(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(sequence(Steps()), engine)
     batch = deliveries(step(2, "closed"), step(4, "closed"), step(1), step(1, key="B"))
-    assert processor.process(batch) == [APPLIED, PARKED, APPLIED, APPLIED]
+    assert processor.process(batch) == [PARKED, PARKED, APPLIED, APPLIED]
+    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]  # version 1 woke version 2
     assert database.waiting == {"gap": 1}
     assert processor.due(60, 10)[0] == []
     assert processor.process(deliveries(step(3), first=9)) == [APPLIED]
@@ -757,13 +758,15 @@ def test_a_batch_handler_has_no_sequence() -> None:
 # --- many that fail ----------------------------------------------------------------------------------------------------
 
 
-def test_failing_events_cost_the_others_no_transaction(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_each_event_has_its_own_transaction_and_failures_run_once(
+    database: Database, engine: sqlalchemy.Engine
+) -> None:
     handler = Broken(ValueError())
     consumer = fails(handler)
     batch = deliveries(*(entry("bad" if n % 50 == 7 else "credited", subject=f"{n:03d}") for n in range(200)))
     outcomes = Processor(consumer, engine).process(batch)
     assert [outcome for outcome in outcomes if outcome is not APPLIED] == [RETRY] * 4
-    assert database.one("SELECT count(DISTINCT xmin::text) FROM public.processed_messages") == 1
+    assert database.one("SELECT count(DISTINCT xmin::text) FROM public.processed_messages") == 200
     assert len(handler.started) == 4
 
 
@@ -935,10 +938,10 @@ def test_while_postgresql_is_away_nothing_is_counted(
     leased, _ = processor.due(60, 10)
 
     def refused() -> Any:
-        raise DatabaseUnavailable("away")
+        raise psycopg.OperationalError("connection refused")
 
     with monkeypatch.context() as patched:
-        patched.setattr(processor, "_connect", refused)
+        patched.setattr(engine, "connect", refused)
         for _ in range(3):
             with pytest.raises(DatabaseUnavailable):
                 processor.process(leased)
@@ -946,8 +949,8 @@ def test_while_postgresql_is_away_nothing_is_counted(
     assert processor.process(leased) == [DEAD]
 
 
-def test_what_was_no_event_and_is_one_now_is_an_event_that_waits(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Requeued letters of what an older version could not read have no event id; and a person's row may be odd."""
+def test_requeued_copies_without_an_event_id_are_applied_once(database: Database, engine: sqlalchemy.Engine) -> None:
+    """Dead letters that an older version could not decode have no event id. The third row has an unpaired field."""
     handler = Broken(ValueError())
     processor = Processor(fails(handler), engine)
     fields = entry("bad")
@@ -958,10 +961,12 @@ def test_what_was_no_event_and_is_one_now_is_an_event_that_waits(database: Datab
             "VALUES ('ledger', %s, '1-0', %s, %s, 'failed')",
             (TOPIC, TOPIC, some),
         )
-    assert processor.process(processor.due(60, 10)[0]) == [RETRY, DUPLICATE, DUPLICATE]
-    assert database.all("SELECT event_id::text FROM public.message_failures") == [fields[b"id"].decode()]
+    assert processor.process(processor.due(60, 10)[0]) == [RETRY] * 3
+    assert database.all("SELECT event_id::text FROM public.message_failures WHERE event_id IS NOT NULL") == [
+        fields[b"id"].decode()
+    ]
     handler.error = None
-    assert again(processor, database) == [APPLIED]
+    assert again(processor, database) == [APPLIED, DUPLICATE, DUPLICATE]
     assert (database.effects, database.waiting, database.processed) == (1, {}, {"applied": 1})
 
 

@@ -16,12 +16,12 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy
-from consumer.work import Work
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import KEPT_BYTES, Connection, DeadLetter, Entity, Ledger
 from consumer.process import Outcome, Processor
+from consumer.processing.runner import Runner
 from consumer.worker import Worker
 from outbox import schema as schemas
 from outbox.envelope import uuid7
@@ -131,19 +131,19 @@ def test_hundreds_of_rows_of_a_frozen_process_are_not_waited_for_one_by_one(
         assert time.monotonic() - began < 15  # and not 50
 
 
-def test_who_finds_the_same_row_held_again_and_again_waits_for_it_ever_less(
+def test_lock_timeout_halves_while_a_row_stays_locked(
     database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    batch, claim, patience = deliveries(entry()), Ledger.claim, list[float]()
+    batch, claim, patience = deliveries(entry()), Ledger.claim_one, list[float]()
 
-    def claimed(ledger: Ledger, connection: Any, ids: Any, *seconds: float) -> Any:
-        patience.extend(seconds)
-        return claim(ledger, connection, ids, *seconds)
+    def claimed(ledger: Ledger, *arguments: Any) -> Any:
+        patience.append(arguments[-1])
+        return claim(ledger, *arguments)
 
     processor = Processor(wallet(), engine, patience_seconds=0.2)
     with frozen(database.url) as (ledger, connection):
         ledger.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
-        monkeypatch.setattr(Ledger, "claim", claimed)
+        monkeypatch.setattr(Ledger, "claim_one", claimed)
         for _ in range(3):
             assert processor.process(batch) == [HELD]
     assert patience == [0.2, 0.1, 0.05]
@@ -280,7 +280,7 @@ def dies(transport: MemoryTransport, worker: Worker, monkeypatch: pytest.MonkeyP
         state.delivered_at = float("-inf")
 
 
-def test_an_event_that_ends_its_process_harms_its_neighbours_twice_at_most(
+def test_crashing_event_is_isolated_after_two_deliveries(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transport = MemoryTransport()
@@ -290,20 +290,20 @@ def test_an_event_that_ends_its_process_harms_its_neighbours_twice_at_most(
         deaths.append(event.delivery_count)
 
     consumer = bad(kill)
-    call = Work._call
+    call = Runner._call
 
-    def run(self: Work, *arguments: Any) -> None:
+    def run(self: Runner, *arguments: Any) -> None:
         before = len(deaths)
         call(self, *arguments)
         if len(deaths) > before:
             raise Died
 
-    monkeypatch.setattr(Work, "_call", run)
+    monkeypatch.setattr(Runner, "_call", run)
     for kind in ("credited", "bad", "credited", "credited"):
         transport.add(TOPIC, entry(kind))
     for number in (1, 2):
         dies(transport, start(consumer, transport), monkeypatch)
-        assert (deaths, database.effects) == (list(range(1, number + 1)), 0)
+        assert (deaths, database.effects) == (list(range(1, number + 1)), 1)
     transport.add(TOPIC, entry())
     dies(transport, start(consumer, transport), monkeypatch)
     assert (deaths, database.effects) == ([1, 2, 3], 2)  # the new one and the one before it
@@ -464,8 +464,9 @@ def test_ctrl_c_is_no_failure(database: Database, engine: sqlalchemy.Engine, cap
     processor, batch = Processor(bad(handler), engine), three()
     with pytest.raises(KeyboardInterrupt):
         processor.process(batch)
-    assert database.effects == 0
-    assert processor.process(batch) == [APPLIED] * 3
+    assert database.effects == 1
+    assert processor.process(batch) == [DUPLICATE, APPLIED, APPLIED]
+    assert database.effects == 3
     assert errors(caplog) == []
 
 

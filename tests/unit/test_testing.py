@@ -277,18 +277,53 @@ def test_the_users_own_connection_gets_no_listener_that_stays(wallet: Consumer, 
         assert len(rehearsal.deliver(event()).recorded) == 1
 
 
-def test_a_handler_must_not_end_the_transaction(wallet: Consumer, engine: sa.Engine) -> None:
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        session.commit()
-
+def test_commit_statement_is_refused(wallet: Consumer, engine: sa.Engine) -> None:
     @wallet.on("sneaky")
     def sneaky(event: Any, session: Session) -> None:
         session.connection().exec_driver_sql("COMMIT")
 
-    for type in ("credited", "sneaky"):
-        with pytest.raises(HandlerMisuse, match="must not commit|ended the transaction"):
-            Rehearsal(wallet, lambda: Session(engine)).deliver(event(type))
+    with pytest.raises(HandlerMisuse):
+        Rehearsal(wallet, lambda: Session(engine)).deliver(event("sneaky"))
+
+
+@pytest.mark.parametrize("target", ["session", "connection"])
+def test_commit_is_deferred_until_the_handler_returns(target: str, wallet: Consumer, engine: sa.Engine) -> None:
+    @wallet.on("credited")
+    def credit(event: Any, session: Session) -> None:
+        add(session, event)
+        (session if target == "session" else session.connection()).commit()
+        if event.key == "b":
+            raise Reject("after commit()")
+
+    result = Rehearsal(wallet, lambda: Session(engine)).deliver(event(), event(key="b"), strict=False)
+    assert result.outcomes == {"applied": 1, "dead": 1}
+    assert effects(engine) == [("a", 0)]
+
+
+@pytest.mark.parametrize("method", ["rollback", "close"])
+def test_rollback_or_close_fails_the_event(method: str, wallet: Consumer, engine: sa.Engine) -> None:
+    @wallet.on("credited")
+    def credit(event: Any, session: Session) -> None:
+        add(session, event)
+        getattr(session, method)()
+        add(session, event)
+
+    with pytest.raises(HandlerMisuse):
+        Rehearsal(wallet, lambda: Session(engine)).deliver(event())
+    assert effects(engine) == []
+
+
+def test_frozen_dataclass_exception_is_raised_unchanged(wallet: Consumer) -> None:
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        reason: str
+
+    @wallet.on("credited")
+    def credit(event: Any, session: Any) -> None:
+        raise Declined("limit")
+
+    with pytest.raises(Declined):
+        Rehearsal(wallet).deliver(event())
 
 
 def test_stand_ins_are_handed_on_as_they_are(wallet: Consumer) -> None:

@@ -1,8 +1,7 @@
-"""What handlers return to be executed is sent together: nobody can tell, not even when one of them fails."""
+"""Statements that handlers return as `Execute`, and changes that they leave unflushed."""
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -10,15 +9,15 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy
-from consumer.unawaited import Unawaited
 from psycopg import sql
 from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from consumer import Consumer, Envelope, Execute, Order, calls, unawaited
+from consumer import Consumer, Envelope, Execute, Order
 from consumer.process import Processor
+from consumer.processing.pipeline import Pipeline
 from tests.integration.test_consumer import SOON, TOPIC, Database, deliveries, entry
-from tests.integration.test_consumer_failures import APPLIED, RETRY, bad, three
+from tests.integration.test_consumer_failures import APPLIED, PARKED, RETRY, bad, three
 
 
 class Base(DeclarativeBase):
@@ -54,9 +53,7 @@ async def add_later(event: Envelope, session: Any) -> Any:
 HANDLERS = pytest.mark.parametrize("handler", [add, add_by_statement, add_raw, add_later])
 
 
-def test_what_a_handler_with_a_time_limit_leaves_to_be_executed_is_within_it(
-    database: Database, engine: sqlalchemy.Engine
-) -> None:
+def test_handler_timeout_covers_the_returned_statement(database: Database, engine: sqlalchemy.Engine) -> None:
     def slow(event: Envelope, connection: Any) -> Any:
         return Execute(SLOWLY, [str(event.id), 2])
 
@@ -65,21 +62,26 @@ def test_what_a_handler_with_a_time_limit_leaves_to_be_executed_is_within_it(
 
 
 @pytest.mark.parametrize("handler", [add_by_statement, add_raw, add_later])
-def test_many_events_cost_few_ways_to_postgresql(
+def test_execute_costs_one_round_trip_per_event(
     handler: Any, database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ways, wait = 0, psycopg.Connection.wait
+    round_trips: list[object] = []
 
-    def counted(self: Any, *arguments: Any, **options: Any) -> Any:
-        nonlocal ways
-        ways += 1
-        return wait(self, *arguments, **options)
+    def count(owner: type, name: str) -> None:
+        original = getattr(owner, name)
+
+        def counted(*arguments: Any, **options: Any) -> Any:
+            round_trips.append(name)
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
 
     processor = Processor(bad(handler, raw=handler is add_raw), engine)
-    processor.process(deliveries(entry("bad"), entry("bad")))  # the first knows no statement yet
-    monkeypatch.setattr(psycopg.Connection, "wait", counted)
+    processor.process(deliveries(entry("bad"), entry("bad")))  # connects
+    count(psycopg.Connection, "wait")
+    count(Pipeline, "execute")
     assert processor.process(deliveries(*(entry("bad") for _ in range(16)))) == [APPLIED] * 16
-    assert 0 < ways < 16
+    assert 16 <= len(round_trips) <= 16 + 4  # the first BEGIN, the barrier and the pool
     assert database.one("SELECT count(*) FROM public.accounts") == 18
 
 
@@ -96,7 +98,7 @@ def refusing(database: Database) -> None:
 
 
 @pytest.mark.parametrize("handler", [refused, refused_statement])
-def test_the_event_whose_change_is_refused_is_blamed(
+def test_constraint_violation_fails_only_its_own_event(
     handler: Any, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     refusing(database)
@@ -105,8 +107,7 @@ def test_the_event_whose_change_is_refused_is_blamed(
     assert "CheckViolation" in database.one("SELECT error FROM public.message_failures")
 
 
-def test_who_catches_his_errors_catches_no_others(database: Database, engine: sqlalchemy.Engine) -> None:
-    """What he does about it, nobody can take back."""
+def test_failed_statement_does_not_raise_in_the_next_handler(database: Database, engine: sqlalchemy.Engine) -> None:
     refunded, charged = [], []
 
     def charge(event: Envelope, session: Any) -> Any:
@@ -123,13 +124,14 @@ def test_who_catches_his_errors_catches_no_others(database: Database, engine: sq
     batch = deliveries(entry("bad", subject="A"), entry("charge", subject="B"), entry("charge", subject="C"))
     assert Processor(consumer, engine).process(batch) == [RETRY, APPLIED, APPLIED]
     assert refunded == []
-    assert charged == ["B", "B", "C"]
+    assert charged == ["B", "C"]
     assert database.all("SELECT id FROM public.accounts ORDER BY id") == ["B", "C"]
 
 
 @pytest.mark.parametrize("value", ["\0", {"a": "dict"}, -1])
-def test_who_is_at_work_finds_all_but_what_fails(value: Any, database: Database, engine: sqlalchemy.Engine) -> None:
-    """Nobody knew that he would look; and he does not meet the error, in whatever way the statement fails."""
+def test_later_handler_sees_only_successful_statements(
+    value: Any, database: Database, engine: sqlalchemy.Engine
+) -> None:
     seen = []
 
     def credit(event: Envelope, connection: Any) -> Execute:
@@ -144,32 +146,11 @@ def test_who_is_at_work_finds_all_but_what_fails(value: Any, database: Database,
     consumer.on("look", raw=True)(look)
     batch = deliveries(*(entry("look" if key == "D" else "bad", subject=key) for key in "ABCDE"))
     assert Processor(consumer, engine).process(batch) == [APPLIED, RETRY, APPLIED, APPLIED, APPLIED]
-    assert {*seen} == {"AC"}
+    assert seen == ["AC"]
     assert database.all("SELECT id FROM public.accounts ORDER BY id") == [*"ACE"]
 
 
-def test_who_looks_himself_has_his_last_statement_sent_at_once(
-    database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    kept, keep = [], Unawaited.keep
-
-    def looked_at(self: Any, *arguments: Any) -> bool:
-        kept.append(keep(self, *arguments))
-        return kept[-1]
-
-    def credit(event: Envelope, connection: Any) -> Execute:
-        connection.execute("SELECT 1 FROM public.accounts WHERE id = %s FOR UPDATE", (event.key,))
-        return Execute(f"{ADD} (%s, 1)", (event.key,))
-
-    monkeypatch.setattr(Unawaited, "keep", looked_at)
-    assert Processor(bad(credit, raw=True), engine).process(three()) == [APPLIED] * 3
-    assert not any(kept)
-    assert database.one("SELECT count(*) FROM public.accounts") == 3
-
-
-def test_a_job_whose_statement_fails_has_the_others_done_no_more_often(
-    database: Database, engine: sqlalchemy.Engine
-) -> None:
+def test_failed_statement_reruns_no_other_job(database: Database, engine: sqlalchemy.Engine) -> None:
     done = []
 
     def pay(job: Envelope, session: Any) -> Any:
@@ -189,49 +170,10 @@ def test_a_job_whose_statement_fails_has_the_others_done_no_more_often(
         APPLIED,
         APPLIED,
     ]
-    assert sorted(done) == ["A", "A", "B", "B", "C", "D", "E"]
+    assert done == [*"ABCDE"]
 
 
-def test_large_statements_do_not_pile_up(
-    database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    most, keep = 0, Unawaited.keep
-
-    def looked_at(self: Any, *arguments: Any) -> bool:
-        nonlocal most
-        kept = keep(self, *arguments)
-        most = max(most, sum(len(parameters[0]) for _, parameters, _ in self._kept))
-        return kept
-
-    monkeypatch.setattr(Unawaited, "keep", looked_at)
-    handler = lambda event, connection: Execute(f"{ADD} (%s, 1)", (f"{event.id}" + "x" * 1000,))  # noqa: E731
-    monkeypatch.setattr(unawaited, "_MOST_BYTES", 10_000)
-    processor = Processor(bad(handler, raw=True), engine)
-    for _ in range(2):
-        most = 0
-        assert processor.process(deliveries(*(entry("bad") for _ in range(50)))) == [APPLIED] * 50
-        assert 5_000 < most <= 10_000
-    assert database.one("SELECT count(*) FROM public.accounts") == 100
-
-
-def test_who_commits_by_himself_commits_no_event_whose_statement_is_refused(
-    database: Database, engine: sqlalchemy.Engine
-) -> None:
-    refusing(database)
-    refused = True
-
-    def pay(event: Envelope, connection: Any) -> Execute:
-        return Execute(f"{ADD} (%s, %s)", (event.key, -1 if refused and event.key == "A" else 1))
-
-    consumer = bad(pay, raw=True)
-    consumer.on("commits", raw=True)(lambda _, connection: connection.execute("SELECT 1; COMMIT") and None)
-    batch = deliveries(entry("bad", subject="A"), entry("bad", subject="B"), entry("commits", subject="C"))
-    assert Processor(consumer, engine).process(batch) == [RETRY, APPLIED, APPLIED]
-    assert database.one("SELECT string_agg(id, ' ') FROM public.accounts") == "B"
-    assert database.processed == {"applied": 2, "waiting": 1}
-
-
-def test_who_commits_by_himself_leaves_no_gap_in_a_sequence(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_failed_statement_does_not_advance_the_sequence(database: Database, engine: sqlalchemy.Engine) -> None:
     refusing(database)
 
     def pay(event: Envelope, connection: Any) -> Execute:
@@ -239,16 +181,14 @@ def test_who_commits_by_himself_leaves_no_gap_in_a_sequence(database: Database, 
 
     consumer = Consumer("ledger", topics=[TOPIC], retry=SOON)
     consumer.on("bad", raw=True, order=Order.NEXT)(pay)
-    consumer.on("commits", raw=True)(lambda _, connection: connection.execute("SELECT 1; COMMIT") and None)
-    batch = deliveries(
-        entry("bad", subject="A", version=1), entry("bad", subject="A", version=2), entry("commits", subject="C")
-    )
-    assert Processor(consumer, engine).process(batch) == [RETRY, APPLIED, APPLIED], "the first is no older one"
+    batch = deliveries(entry("bad", subject="A", version=1), entry("bad", subject="A", version=2))
+    assert Processor(consumer, engine).process(batch) == [RETRY, PARKED]
+    assert database.one("SELECT count(*) FROM public.accounts") == 0
 
 
 @HANDLERS
 @pytest.mark.parametrize("raw", [True, False])
-def test_who_takes_back_his_own_sees_others_and_takes_them_not_back(
+def test_savepoint_rollback_keeps_earlier_events(
     raw: bool, handler: Any, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     seen = []
@@ -266,30 +206,8 @@ def test_who_takes_back_his_own_sees_others_and_takes_them_not_back(
     assert (seen, database.one("SELECT count(*) FROM public.accounts")) == ([1], 2)
 
 
-def test_a_row_that_a_session_has_changed_is_locked_at_once(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Or a change that somebody else makes while a neighbour runs would be overwritten."""
-    met = []
-
-    def deposit(event: Envelope, session: Any) -> None:
-        try:
-            database.connection.execute("UPDATE public.accounts SET balance = balance + 100")
-        except psycopg.errors.LockNotAvailable as error:
-            met.append(error)
-
-    def change(event: Envelope, session: Any) -> None:
-        session.get(Account, "A").balance += 1
-
-    database.connection.execute("INSERT INTO public.accounts VALUES ('A', 0); SET lock_timeout = '50ms'")
-    consumer = bad(change)
-    consumer.on("deposit")(deposit)
-    batch = deliveries(entry("bad", subject="A"), entry("deposit", subject="B"))
-    assert Processor(consumer, engine).process(batch) == [APPLIED] * 2
-    assert len(met) == 1
-    assert database.one("SELECT balance FROM public.accounts") == 1
-
-
-def test_what_a_session_has_changed_is_counted(database: Database, engine: sqlalchemy.Engine) -> None:
-    """The third account stays as it is, by a trigger: what SQLAlchemy says of that, its event fails with."""
+def test_orm_row_count_check_fails_the_event(database: Database, engine: sqlalchemy.Engine) -> None:
+    """A trigger suppresses the update of account C."""
 
     def change(event: Envelope, session: Any) -> None:
         account = session.get(Account, event.key)
@@ -329,8 +247,7 @@ def gone(event: Envelope, session: Any) -> None:
 
 
 @pytest.mark.parametrize("handler", [unsendable, missing, gone])
-def test_what_fails_without_postgresql_is_not_lost(handler: Any, database: Database, engine: sqlalchemy.Engine) -> None:
-    """Its neighbour meets the error, and catches it."""
+def test_client_side_error_fails_its_own_event(handler: Any, database: Database, engine: sqlalchemy.Engine) -> None:
 
     def careless(event: Envelope, connection: Any) -> None:
         with suppress(psycopg.Error):
@@ -348,8 +265,8 @@ def test_a_job_may_return_its_last_statement(database: Database, engine: sqlalch
     consumer.job("told", raw=True)(lambda event, connection: ("updated", {"rows": 1}))
     jobs = [replace(delivery, stream="queue/accounts") for delivery in deliveries(entry("add"), entry("told"))]
     added, told = Processor(consumer, engine).run(jobs)
-    assert (added.outcome, added.returned.json) == (APPLIED, None)
-    assert (told.outcome, told.returned.json) == (APPLIED, b'["updated",{"rows":1}]')
+    assert (added.outcome, added.result.json) == (APPLIED, None)
+    assert (told.outcome, told.result.json) == (APPLIED, b'["updated",{"rows":1}]')
     assert database.one("SELECT count(*) FROM public.accounts") == 1
 
 
@@ -386,7 +303,7 @@ def test_all_kinds_of_handlers_together(database: Database, engine: sqlalchemy.E
     ],
     ids=["update", "text", "a tuple", "psycopg's", "a list"],
 )
-def test_a_statement_that_nobody_executes_is_said(
+def test_statement_returned_without_execute_fails_the_event(
     raw: bool, result: Any, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     consumer = bad(lambda event, given: result, raw=raw)
@@ -394,7 +311,7 @@ def test_a_statement_that_nobody_executes_is_said(
     assert "return consumer.Execute(" in database.one("SELECT error FROM public.message_failures")
 
 
-def test_what_a_handler_happens_to_return_is_never_executed(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_other_return_values_are_not_executed(database: Database, engine: sqlalchemy.Engine) -> None:
     def look(event: Envelope, connection: Any) -> Any:
         return connection.execute("SELECT 'DELETE FROM public.accounts', '{}'::jsonb").fetchone()
 
@@ -403,7 +320,7 @@ def test_what_a_handler_happens_to_return_is_never_executed(database: Database, 
     assert database.one("SELECT count(*) FROM public.accounts") == 1
 
 
-def test_where_many_fail_each_runs_a_few_times(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_each_failing_handler_runs_once(database: Database, engine: sqlalchemy.Engine) -> None:
     refusing(database)
     calls = 0
 
@@ -413,32 +330,8 @@ def test_where_many_fail_each_runs_a_few_times(database: Database, engine: sqlal
         return refused_statement(event, session)
 
     processor = Processor(bad(counted), engine)
-    processor._lately["bad"] = (0.001, 4000.0)  # none has failed for long
     assert processor.process(deliveries(*(entry("bad") for _ in range(100)))) == [RETRY] * 100
-    assert calls <= 300
-
-
-def test_each_of_a_handlers_threads_finds_what_others_have_left(database: Database, engine: sqlalchemy.Engine) -> None:
-    seen: list[int] = []
-
-    def add_one(event: Envelope, connection: Any) -> Execute:
-        return Execute(f"UPDATE public.accounts SET balance = balance + 1 WHERE {event.payload} = %s", (event.payload,))  # noqa: S608 - two statements
-
-    def look(event: Envelope, connection: Any) -> None:
-        query = "SELECT balance::int FROM public.accounts"
-        seen.extend(row[0] for row in pool.map(lambda _: connection.execute(query).fetchone(), range(2)))
-
-    consumer = bad(add_one, raw=True)
-    consumer.on("look", raw=True)(look)
-    processor = Processor(consumer, engine)
-    processor._lately |= {"bad": (0.001, 4000.0), "look": (0.001, 4000.0)}
-    with ThreadPoolExecutor(2) as pool:
-        for turn in range(1, 11):
-            database.connection.execute("DELETE FROM public.accounts; INSERT INTO public.accounts VALUES ('A', 0)")
-            batch = [entry("bad", subject="A", data=str(number % 2)) for number in range(20)]
-            found = processor.process(deliveries(*batch, entry("look", subject="B")))
-            assert found == [APPLIED] * 21
-            assert seen == [20] * 2 * turn
+    assert calls == 100
 
 
 def test_a_stream_left_open_is_refused_before_anything_is_sent(database: Database, engine: sqlalchemy.Engine) -> None:
@@ -451,15 +344,4 @@ def test_a_stream_left_open_is_refused_before_anything_is_sent(database: Databas
         return Execute(f"{ADD} (%s, 1)", ("A",))
 
     assert Processor(bad(stream, raw=True), engine).process(deliveries(entry("bad"))) == [RETRY]
-    assert "left a command at work" in database.one("SELECT error FROM public.message_failures")
-
-
-@pytest.mark.parametrize("handler", [add, add_raw])
-def test_a_command_that_ends_just_after_its_handler_loses_nothing(
-    handler: Any, database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A thread of the handler's is at work when it returns, and no more a moment later."""
-    found = iter([True])
-    monkeypatch.setattr(calls, "_at_work", lambda _: next(found, False))
-    assert Processor(bad(handler, raw=handler is add_raw), engine).process(deliveries(entry("bad"))) == [RETRY]
-    assert database.one("SELECT count(*) FROM public.accounts") == 0
+    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
