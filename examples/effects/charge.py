@@ -1,4 +1,4 @@
-"""A card is charged by an API that takes an idempotency key: ``CONSUMER_BATCH_SIZE=1 consumer run examples.effects.charge:billing``.
+"""A card is charged by an API that takes an idempotency key: ``consumer run examples.effects.charge:billing``.
 
 The key is the job's id, the same at every try, so however often this runs the card is charged once: for as long as the
 API remembers keys.

@@ -1,4 +1,4 @@
-"""A receipt by mail: ``consumer run examples.effects.mail:shop`` and ``CONSUMER_BATCH_SIZE=1 consumer run examples.effects.mail:mailer``.
+"""A receipt by mail: ``consumer run examples.effects.mail:shop`` and ``consumer run examples.effects.mail:mailer``.
 
 The order and the job of sending a receipt are one transaction. The mail follows: at least once, and each time with the
 same Message-ID, by which many mailboxes show it once. That is the best that SMTP allows: it has no way to ask whether a

@@ -5,8 +5,8 @@
   tried again, and a person looks at it. Possible: not at all, but never without a row that says ``unknown``.
 * ``asking``: ask whether it was done before doing it. Possible: twice, when the first request was still under way.
 
-Each is a whole consumer: ``CONSUMER_BATCH_SIZE=1 consumer run examples.effects.payout:at_most_once``. Run one of them.
-They read a topic; all would be the same with a queue.
+Run one of these consumers: ``consumer run examples.effects.payout:at_most_once``. For ``at_least_once``, set
+``CONSUMER_DURABLE_COMMITS=true``, or a PostgreSQL crash can repeat several calls. Job consumers do that by default.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class Place:
         if consumer.name not in self._workers:
             settings = ConsumerSettings(
                 database_url=self.database_url, redis_url=self.redis_url, key_prefix=self.prefix, block_seconds=0.05,
-                claim_seconds=1, check_seconds=0.05, batch_size=1,
+                claim_seconds=1, check_seconds=0.05,
             )  # fmt: skip
             self._workers[consumer.name] = Worker(consumer, settings)
             self._stack.callback(self._workers[consumer.name].close)
@@ -110,7 +110,6 @@ class Place:
             "DATABASE_URL": self.database_url,
             "REDIS_URL": self.redis_url,
             "OUTBOX_KEY_PREFIX": self.prefix,
-            "CONSUMER_BATCH_SIZE": "1",
             "CONSUMER_BLOCK_SECONDS": "0.1",
             "CONSUMER_CLAIM_SECONDS": "1",
         }
