@@ -1,20 +1,20 @@
-# The documentation site: `make docs` builds it, `make docs-serve` shows it while you write.
-# A page is in the navigation by where it lies below docs/ (docs/site/hooks.py); there is no list to keep.
+# The documentation site: `make docs` builds it, `make docs-serve` previews it.
+# docs/site/hooks.py derives the navigation from the directories under docs/.
 site_name: outbox-consumer
 site_description: A transactional outbox and idempotent consumer for PostgreSQL and Redis/Valkey
 docs_dir: docs
 site_dir: build/site
 exclude_docs: site/
-# Set it and links to code lead there; without it to copies in the site.
+# Source links point to repo_url if it is set, and otherwise to copies in the site.
 # repo_url: https://…
 strict: true
-use_directory_urls: false # the pages can be read from the disk, too
+use_directory_urls: false # allows browsing without a server
 hooks: [docs/site/hooks.py]
 watch: [README.md, CONTRIBUTING.md, examples, outbox, consumer]
 
 theme:
   name: material
-  font: false # nothing is loaded from elsewhere
+  font: false # avoids external requests
   features: [navigation.tabs, navigation.indexes, navigation.top, navigation.footer, toc.follow, content.code.copy, search.suggest, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -52,7 +52,7 @@ markdown_extensions:
   - tables
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # anchors as in a checkout's web view
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # GitHub-style anchors
   - pymdownx.highlight
   - pymdownx.inlinehilite
   - pymdownx.superfences

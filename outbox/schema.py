@@ -347,7 +347,7 @@ def head(branch: Branch) -> str:
 
 def serves(revision: str | None, branch: Branch) -> bool:
     """Whether tables of this revision are such as this version of the code wants, or newer ones that it can work with: of the same
-    thousand (docs/decisions/0016-tables-may-be-newer.md). So in a deploy the old processes go on, and may start again."""
+    thousand (docs/explanation/decisions.md). So in a deploy the old processes go on, and may start again."""
     wanted = head(branch)
     return revision is not None and revision >= wanted and revision[:-3] == wanted[:-3]
 

@@ -183,7 +183,7 @@ class Settings(BaseSettings):
     # --- Commands
 
     #: Whether `outbox relay` and `consumer run` refuse to start where the doctor finds danger
-    #: (docs/reference/doctor.md#at-the-start), and wait for servers that do not answer, instead of warning in the log.
+    #: (docs/reference/doctor.md#startup-checks), and wait for servers that do not answer, instead of warning in the log.
     #: The same as `--strict`. Default: no.
     strict: bool = False
     #: Port at which `/livez`, `/readyz` and `/metrics` are served (docs/operations/monitoring.md). Work does not depend on it:

@@ -18,7 +18,7 @@ from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parents[2]
 #: In this order; whatever else there is comes after them.
-ORDER = ["index.md", "tutorial.md", "how-to", "reference", "explanation", "operations", "decisions"]
+ORDER = ["index.md", "tutorial.md", "how-to", "reference", "explanation", "operations"]
 LINK = re.compile(r"(\]\()([^)\s#:]+)((?:#[^)\s]*)?\))")
 COPIES = "repository/"  #: of the site: pages that show files from outside docs/
 

@@ -172,15 +172,15 @@ def test_help_is_folded_where_the_terminal_ends_and_not_where_the_source_does() 
     assert "and was handed back. 78: with --strict" in done.stdout
 
 
-def test_the_soak_and_the_fire_have_the_options_that_their_page_names() -> None:
-    page = (ROOT / "docs/explanation/soak.md").read_text()
-    before, heading, rest = page.partition("## Jobs under fire")
-    fire, end, after = rest.partition("## What was run")
-    assert heading and end  # noqa: PT018 - one thing: the page has its parts
-    for name, text in {"soak": before + after, "fire": fire}.items():
-        program = [sys.executable, "-m", f"tests.faults.{name}", "--help"]
-        done = subprocess.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
-        assert set(re.findall(r"--[a-z]+", text)) <= set(re.findall(r"--[a-z]+", done.stdout))
+@pytest.mark.parametrize(("module", "heading"), [("soak", "Soak test"), ("fire", "Job crash test")])
+def test_documented_fault_injection_options_exist(module: str, heading: str) -> None:
+    page = (ROOT / "docs/explanation/evidence.md").read_text()
+    section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    documented = set(re.findall(r"--[a-z]+", section))
+    program = [sys.executable, "-m", f"tests.faults.{module}", "--help"]
+    done = subprocess.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
+    assert documented
+    assert documented <= set(re.findall(r"--[a-z]+", done.stdout))
 
 
 def test_the_commands_for_dead_letters_are_as_their_page_says() -> None:
@@ -207,7 +207,7 @@ def test_the_commands_for_jobs_are_as_their_page_says() -> None:
     assert set(re.findall(r"`(--[a-z-]+)", page)) <= options
 
 
-def test_tests_that_pages_name_are_there() -> None:
+def test_cited_tests_exist() -> None:
     named = {name for page in PAGES for name in re.findall(r"`(test_\w+)`", page.read_text())}
     tests = "\n".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))
     assert len(named) > 20

@@ -1,4 +1,4 @@
-"""docs/reference/doctor.md explains every finding that the doctors can make, and no other."""
+"""docs/reference/doctor.md lists exactly the findings that the doctor commands report."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def findings(source: str) -> set[tuple[str, str]]:
     calls = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
     named = [call for call in calls if isinstance(call.func, ast.Name) and call.func.id in LEVELS]
     codes = [(call.args[0].value, call.func.id) for call in named if isinstance(call.args[0], ast.Constant)]  # type: ignore[attr-defined]
-    assert len(codes) == len(named), "a code is not written out"
+    assert len(codes) == len(named), "finding codes must be string literals"
     return set(codes)
 
 
@@ -29,5 +29,5 @@ def test_every_finding_is_explained() -> None:
     assert {pair for pair in made if pair[1] != "ok"} == {pair for pair in explained if pair[1] != "ok"}
 
 
-def test_the_check_sees_a_finding() -> None:
+def test_findings_are_extracted_from_source() -> None:
     assert findings("yield warning('a', 'b', 'c')\nreturn ok('d', 'e')") == {("a", "warning"), ("d", "ok")}
