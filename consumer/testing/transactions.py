@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import sqlalchemy
@@ -41,7 +42,7 @@ class SessionTransactions:
     def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
         self._factory, self._ledger = factory, ledger
         self._alias_finder = AliasFinder()
-        self._listeners = ExitStack()
+        self._instrumentation = ExitStack()
         self._snapshot: dict[str, Any] | None = None  # the ledger at BEGIN, while a transaction is open
         self._unreleased: SessionTransaction | None = None
         self.committed_events: list[Event] = []
@@ -70,7 +71,9 @@ class SessionTransactions:
         self._savepoint = self.connection.begin_nested()
         self.connection.begin_nested()
         self._snapshot = self._ledger.snapshot()
-        self._listeners.enter_context(capture_events(self.connection, self.recorded))
+        self._instrumentation.enter_context(capture_events(self.connection, self.recorded))
+        # As in production, a handler's connection.commit() leaves the transaction open.
+        self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
 
     def invocation(self, handler: Registered) -> Invocation:
         django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
@@ -92,7 +95,7 @@ class SessionTransactions:
                     raise HandlerMisuse(ENDED)
                 self._end(commit=False)
             except Exception:
-                self._listeners.close()
+                self._instrumentation.close()
                 self._session.rollback()
 
     def after_transaction(self) -> AbstractContextManager[None]:
@@ -102,7 +105,7 @@ class SessionTransactions:
         return self._ledger.outcomes
 
     def _end(self, *, commit: bool) -> None:
-        self._listeners.close()
+        self._instrumentation.close()
         while self._savepoint.is_active and (savepoint := self.connection.get_nested_transaction()):
             (savepoint.commit if commit else savepoint.rollback)()
         if self._has_own_work or self._session.bind is self.connection:
