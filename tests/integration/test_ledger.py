@@ -97,7 +97,9 @@ def test_consumers_in_the_same_tables_leave_each_other_alone(connect: Callable[[
         ledger.remember(connection, 3600, {TOPIC: (None, 0)})
     OURS.raise_versions(connection, {KEY: 5})
     OURS.mark(connection, [first[1].id], "dead")
-    OURS.forget(connection, [second[1].id])
+    connection.execute(
+        "DELETE FROM public.processed_messages WHERE consumer = 'ours' AND event_id = %s", [second[1].id]
+    )
     assert (OURS.number_waiting(connection, 9), OURS.lately_dead(connection, 60, 9)) == (2, 1)
     (leased,), _ = OURS.lease(connection, 60, 9)
     assert leased.receipt == first[0].receipt
@@ -106,8 +108,8 @@ def test_consumers_in_the_same_tables_leave_each_other_alone(connect: Callable[[
     assert OURS.delete_dead(connection, later, 0, 9) == 1
     assert OURS.forget_consumer(connection, 0) == (1, None)
 
-    assert stored_outcomes(THEIRS, connection, ids) == dict.fromkeys(ids, "applied")
-    assert stored_outcomes(OURS, connection, ids) == {first[1].id: "dead"}
+    assert stored_outcomes(THEIRS, connection, [*ids]) == dict.fromkeys(ids, "applied")
+    assert stored_outcomes(OURS, connection, [*ids]) == {first[1].id: "dead"}
     assert [ledger.lock_versions(connection, [KEY]) for ledger in (OURS, THEIRS)] == [{KEY: 5}, {KEY: None}]
     assert THEIRS.lately_dead(connection, 60, 9) == 1
     assert THEIRS.forget_consumer(connection, 3600)[0] == 0
@@ -181,7 +183,7 @@ def test_what_another_has_leased_meanwhile_is_not_given_back(connect: Callable[[
     (late,), _ = OURS.lease(connection, 0, 1)
     (ours,), _ = OURS.lease(connection, 60, 1)
     OURS.release(connection, [late])
-    assert [OURS.leased(connection, [row]) for row in (late, ours)] == [False, True]
+    assert [len(OURS.leased_by(connection, row.lease)) for row in (late, ours)] == [0, 1]
 
 
 def test_what_was_started_and_not_heard_of_comes_alone(connect: Callable[[], Connection]) -> None:
@@ -200,7 +202,7 @@ def test_an_event_is_fresh_once(connect: Callable[[], Connection]) -> None:
     OURS.mark(connection, [known], "waiting")
     assert OURS.retake(connection, [known, new]) == {known}, "what waited is, once"
     assert OURS.retake(connection, [known, new]) == set()
-    assert OURS.applied(connection, [known, new]) == {known, new}
+    assert stored_outcomes(OURS, connection, [known, new]) == {known: "applied", new: "applied"}
 
 
 def test_only_this_event_of_this_consumer_is_cancelled(connect: Callable[[], Connection]) -> None:
