@@ -93,23 +93,15 @@ class Invocation:
         """
         handler, scoped = self._handler, self._handler.session.scoped
         with self._guard or nullcontext(), _Contained(), self._django or nullcontext():
-            if not handler.raw:
+            if scoped or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
-            previous = scoped() if scoped and scoped.registry.has() else None
-            if scoped and self._session:
-                scoped.registry.set(self._session)
-            try:
+            with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():
                 call, cancel = self._prepare(list(events) if handler.batch else events[0])
                 if handler.timeout_seconds is None:
                     return self._finish(call(), is_job)
                 watch = _thread.watch = _thread.watch or Watch()
                 seconds = handler.timeout_seconds
                 return watch.run(lambda: self._finish(call(), is_job), seconds, self._raw, cancel, overdue)
-            finally:
-                if scoped and previous:
-                    scoped.registry.set(previous)
-                elif scoped:
-                    scoped.registry.clear()
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
@@ -127,11 +119,16 @@ class Invocation:
                 errors.append(error)
         return errors
 
+    @property
+    def _target(self) -> Any:
+        """A synchronous handler's second argument."""
+        return self._raw if self._handler.raw else self._session
+
     def _prepare(self, argument: object) -> tuple[Callable[[], object], Callable[[], object]]:
         """Return a function that calls the handler, and one that cancels it from another thread."""
         handler = self._handler
         if not (handler.asynchronous and self._session):
-            return partial(handler.function, argument, self._session or self._raw), lambda: None
+            return partial(handler.function, argument, self._target), lambda: None
         from consumer.processing import event_loop  # requires greenlet, which is optional
 
         session = event_loop.async_session(handler.session.async_classes, self._session)
@@ -148,9 +145,9 @@ class Invocation:
             if session:
                 session.flush()
             # Given a list of parameters, SQLAlchemy checks the row counts.
-            if guard and self._may_defer and (session is None or isinstance(result.parameters, Mapping)):
+            if guard and self._may_defer and (self._handler.raw or isinstance(result.parameters, Mapping)):
                 guard.deferring = not guard.used
-            execute(result, session or self._raw)
+            execute(result, self._target)
             result = None
         elif result is not None:
             _refuse_unexecuted(result)

@@ -7,11 +7,13 @@ run around the real COMMIT. SQLAlchemy has no documented way to fire them, so th
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.exc import FlushError
 
 from consumer.processing.guard import ABORTED, ROLLED_BACK
@@ -27,6 +29,8 @@ class HandlerSession(Session):
 
     #: Objects at the last commit(), or None before it. The identity map is weak, and commit hooks may inspect it.
     _committed_objects: list[object] | None = None
+    #: Since the last commit(), the connection was used for something other than a SELECT.
+    _may_have_written = False
     _work_discarded = False
 
     def begin(self, nested: bool = False) -> Any:
@@ -36,6 +40,7 @@ class HandlerSession(Session):
         """Flush and expire as a commit does, but leave the transaction open."""
         self._committed_objects = list(self)
         _flush_all(self)
+        self._may_have_written = False
         if self.expire_on_commit:
             self.expire_all()
 
@@ -45,8 +50,8 @@ class HandlerSession(Session):
         super().rollback()
 
     def close(self) -> None:
-        """Do nothing after commit(). Otherwise closing discards work, so it is a rollback."""
-        if self._committed_objects is None or _has_changes(self):
+        """Do nothing if only reads followed a commit(). Otherwise closing discards work, so it is a rollback."""
+        if self._committed_objects is None or self._may_have_written or _has_changes(self):
             self.rollback()
 
     def reset(self) -> None:
@@ -69,6 +74,42 @@ class _BeginBlock:
 
     def __exit__(self, kind: object, *_: object) -> None:
         (self.commit if kind is None else self.rollback)()
+
+
+class ScopedBinding:
+    """A context in which a scoped_session refers to the handler's Session, even after its ``remove()``."""
+
+    _lock = threading.Lock()
+
+    def __init__(self, scoped: scoped_session[Any], session: Session) -> None:
+        self._registry, self._session = scoped.registry, session
+        with self._lock:
+            create = self._registry.createfunc
+            self._factory = create if isinstance(create, _ScopedFactory) else _ScopedFactory(create)
+            self._registry.createfunc = self._factory
+
+    def __enter__(self) -> None:
+        self._previous = self._registry() if self._registry.has() else None
+        self._registry.set(self._session)
+        self._factory.session = self._session
+
+    def __exit__(self, *_: object) -> None:
+        self._factory.session = None
+        self._registry.clear()
+        if self._previous:
+            self._registry.set(self._previous)
+
+
+class _ScopedFactory(threading.local):
+    """Returns the Session of the handler running in this thread, or else a new one from the application's factory."""
+
+    session: Session | None = None
+
+    def __init__(self, create: Callable[[], Session]) -> None:
+        self._create = create
+
+    def __call__(self) -> Session:
+        return self.session or self._create()
 
 
 def open_session(config: SessionConfig, connection: sqlalchemy.Connection) -> HandlerSession:
@@ -118,11 +159,19 @@ def most_derived(*classes: type) -> tuple[type, ...]:
 
 @cache
 def _session_class(classes: tuple[type, ...]) -> type[HandlerSession]:
-    def get_bind(self: Session, *_: object, **__: object) -> object:
+    def get_bind(self: HandlerSession, *_: object, clause: object = None, **__: object) -> object:
+        if self._committed_objects is not None and not _is_select(clause):
+            self._may_have_written = True
         return self.bind  # a routing Session must not leave the transaction
 
     # HandlerSession comes last, so that an overridden commit() runs and reaches it through super().
     return type("HandlerSession", most_derived(*classes, HandlerSession), {"get_bind": get_bind})
+
+
+def _is_select(clause: object) -> bool:
+    if isinstance(clause, sqlalchemy.TextClause):
+        return clause.text.lstrip()[:6].lower() == "select"
+    return getattr(clause, "is_select", False)
 
 
 def _flush_all(session: Session) -> None:
