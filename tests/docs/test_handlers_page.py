@@ -1,4 +1,4 @@
-"""The page on handlers of all kinds: its code is one module, which is run here, and does what the page says."""
+"""Run the code of docs/how-to/handlers.md as one module."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from outbox.transport import Delivery
 PAGE = Path(__file__).parents[2] / "docs/how-to/handlers.md"
 TABLES = """
     CREATE TABLE balances (wallet text PRIMARY KEY, amount numeric NOT NULL);
-    CREATE TABLE notes (event_id uuid, amount numeric);
     CREATE TABLE customers (id text PRIMARY KEY, city text);
     CREATE TABLE history (id text, what text);
     CREATE TABLE lines (event_id uuid, wallet text);
@@ -70,8 +69,8 @@ def shop(database_url: str) -> Iterator[Shop]:
     made.engine.dispose()
 
 
-def test_all_that_an_event_offers_is_listed() -> None:
-    table = PAGE.read_text().partition("## What an event offers")[2].partition("\n## ")[0]
+def test_every_event_attribute_is_listed() -> None:
+    table = PAGE.read_text().partition("## Event attributes")[2].partition("\n## ")[0]
     listed = [name for row in re.findall(r"^\| (`.+?) \|", table, re.M) for name in re.findall(r"`event\.(\w+)", row)]
     offered = {name for name in dir(Envelope) if not name.startswith("_")}
     assert sorted(listed) == sorted(offered)
@@ -79,9 +78,9 @@ def test_all_that_an_event_offers_is_listed() -> None:
 
 def test_typed_raw_and_rejected(shop: Shop) -> None:
     batch = [
-        shop.event("payment.received", {"amount": "10.10", "currency": "USD", "further": 1}),
+        shop.event("payment.received", {"amount": "10.10", "further": 1}),
         shop.event("payment.received", {"amount": "0.20"}),
-        shop.event("payment.received", {"amount": "4711", "currency": "EUR"}),
+        shop.event("payment.received", {"amount": None}),
         shop.event("payment.refunded", {"amount": "0.30"}),
         shop.event("payment.refunded", {"amount": "1"}, key="nobody"),
     ]
@@ -89,8 +88,13 @@ def test_typed_raw_and_rejected(shop: Shop) -> None:
     assert shop.all("SELECT * FROM balances") == [("w1", Decimal("10.00"))]
     assert sorted(shop.reasons) == ["payload", "rejected"]
     assert shop.all("SELECT error FROM dead_letters WHERE reason = 'payload'") == [
-        ("payload.currency: Invalid enum value",)
+        ("payload.amount: Expected `decimal`, got `null`",)
     ]
+
+
+def test_session_factory(shop: Shop) -> None:
+    assert Processor(shop.module.crm, shop.engine).process([shop.event("customer.opened", {})]) == [APPLIED]
+    assert shop.all("SELECT id FROM customers") == [("w1",)]
 
 
 def test_async(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,10 +114,8 @@ def test_the_last_statement(shop: Shop) -> None:
 
 def test_batches(shop: Shop) -> None:
     settled = [shop.event("payment.settled", {"amount": "0.10"}, key=f"w{n % 2}") for n in range(6)]
-    noted = [shop.event("payment.noted", {"amount": "0.10"}) for _ in range(3)]
-    assert shop.processor.process([*settled, *noted]) == [APPLIED] * 9
+    assert shop.processor.process(settled) == [APPLIED] * 6
     assert shop.all("SELECT * FROM balances ORDER BY 1") == [("w0", Decimal("0.30")), ("w1", Decimal("0.30"))]
-    assert shop.all("SELECT count(*), sum(amount) FROM notes") == [(3, Decimal("0.30"))]
 
 
 def test_orders(shop: Shop) -> None:
