@@ -78,19 +78,25 @@ def empty_database_url(empty_databases: Callable[[], str]) -> str:
 def django_database_url(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """`database_url`, where Django's `connection` leads, too; with the tables of examples/django.
 
-    A process has one Django: it is set up by the first test that wants it, and all databases are of one server.
+    Django can be set up only once per process. Its settings are unloaded after each test, because every later consumer
+    would otherwise connect to this test's dropped database.
     """
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "examples.django.settings")
     import django
+    from django.conf import settings
     from django.core.management import call_command
     from django.db import connection
+    from django.utils.functional import empty
 
     django.setup()
     connection.settings_dict["NAME"] = database_url.rpartition("/")[2].partition("?")[0]
-    call_command("migrate", verbosity=0)
-    yield database_url
-    connection.close()
+    try:
+        call_command("migrate", verbosity=0)
+        yield database_url
+    finally:
+        connection.close()
+        settings._wrapped = empty
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ def test_events_are_in_djangos_transaction(django_database_url: str) -> None:
     assert count(django_database_url, "outbox") == 1
 
 
-def test_without_a_transaction_that_will_be_committed_nothing_is_recorded(django_database_url: str) -> None:
+def test_record_requires_a_usable_transaction(django_database_url: str) -> None:
     from django.db import connection, transaction
 
     with pytest.raises(NoTransaction, match=r"Django: `with transaction.atomic\(\)`"):
@@ -125,7 +125,7 @@ def total(customer: str = "ali") -> Any:
     return Total.objects.create(customer=customer, amount_halala=1, last_order_at=SEEN)
 
 
-def test_what_the_orm_does_is_committed_with_the_ledger_or_not_at_all(shop: Shop) -> None:
+def test_orm_writes_commit_with_the_ledger_row(shop: Shop) -> None:
     from django.db import connection
 
     def fail() -> None:
@@ -146,7 +146,7 @@ def test_what_the_orm_does_is_committed_with_the_ledger_or_not_at_all(shop: Shop
     assert connection.connection is before  # Django has its own again
 
 
-def test_times_are_right_whatever_the_servers_time_zone_and_that_is_as_it_was(shop: Shop) -> None:
+def test_orm_on_applies_and_restores_the_time_zone(shop: Shop) -> None:
     from examples.django.orders.models import Total
 
     found = []
@@ -157,7 +157,7 @@ def test_times_are_right_whatever_the_servers_time_zone_and_that_is_as_it_was(sh
     assert shop.zones == ["Asia/Riyadh"] * 3
 
 
-def test_savepoints_and_cursors_of_djangos_work(shop: Shop) -> None:
+def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
     from django.db import IntegrityError, transaction
 
     from examples.django.orders.models import Total
@@ -173,7 +173,7 @@ def test_savepoints_and_cursors_of_djangos_work(shop: Shop) -> None:
     assert count(shop.url, "orders_total") == 2
 
 
-def test_cursors_of_the_servers_work_with_its_binding(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_side_cursors_with_server_side_binding(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     from django.db import connections
 
     from examples.django.orders.models import Total
@@ -184,7 +184,7 @@ def test_cursors_of_the_servers_work_with_its_binding(shop: Shop, monkeypatch: p
     assert [each.customer for each in found] == ["ali"]
 
 
-def test_errors_are_told_apart_as_without_django(shop: Shop) -> None:
+def test_errors_are_classified_as_without_django(shop: Shop) -> None:
     from django.db import connection
 
     def deadlock() -> None:
@@ -199,8 +199,8 @@ def test_errors_are_told_apart_as_without_django(shop: Shop) -> None:
     assert [(name, attempts) for name, attempts, _ in shop.failures][1:] == [("DeadlockDetected", 0)]
 
 
-def test_what_would_part_the_effect_from_the_ledger_is_refused(shop: Shop) -> None:
-    from django.db import connection, transaction
+def test_ending_or_breaking_the_transaction_fails_the_event(shop: Shop) -> None:
+    from django.db import transaction
 
     def go_on() -> None:
         total()
@@ -214,14 +214,13 @@ def test_what_would_part_the_effect_from_the_ledger_is_refused(shop: Shop) -> No
 
     refused: list[Callable[[], object]] = [
         lambda: (total(), transaction.commit()),
-        lambda: (total(), transaction.on_commit(print)),
-        lambda: (total(), connection.close()),
+        lambda: (total(), transaction.set_rollback(True)),
         go_on,
         catch,
     ]
     assert [shop(work) for work in refused] == [RETRY] * len(refused)
     assert count(shop.url, "orders_total") == 0
-    assert [name for name, *_ in shop.failures] == ["TransactionManagementError", *["HandlerMisuse"] * 4]
+    assert [name for name, *_ in shop.failures] == ["TransactionManagementError", *["HandlerMisuse"] * 3]
 
 
 def test_an_alias_that_is_not_postgresql_is_refused(shop: Shop) -> None:

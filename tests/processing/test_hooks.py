@@ -1,0 +1,119 @@
+"""SQLAlchemy's commit and rollback hooks run once, around the real end of the transaction."""
+
+import pytest
+from sqlalchemy.event import listen
+from sqlalchemy.orm import sessionmaker
+
+from consumer import Consumer, Execute, Reject
+from consumer.testing import Rehearsal
+from outbox import Event
+from tests.processing.bank import ADD_NOTE, ADD_ORPHAN, Note, Wallet
+
+
+def observed(bank):
+    """Return a sessionmaker, and a log of its hooks with the number of committed notes at each."""
+    factory, log = sessionmaker(bank.engine()), []
+    for name in ("before_commit", "after_commit", "after_rollback"):
+        listen(factory, name, lambda _, name=name: log.append((name, len(bank.notes))))
+    return factory, log
+
+
+def adds(event, session):
+    session.add(Note(body="note"))
+
+
+def commits_twice(event, session):
+    adds(event, session)
+    session.commit()
+    session.commit()
+
+
+def returns_execute(event, session):
+    return Execute(ADD_NOTE, {"body": "note"})
+
+
+async def adds_async(event, session):
+    adds(event, session)
+
+
+def fail(_):
+    raise ValueError("hook failed")
+
+
+@pytest.mark.parametrize("handler", [adds, commits_twice, returns_execute, adds_async])
+def test_commit_hooks_run_once_around_the_real_commit(bank, handler):
+    factory, log = observed(bank)
+    bank.run(handler, handler, session_factory=factory)
+    assert log == [("before_commit", 0), ("after_commit", 1), ("before_commit", 1), ("after_commit", 2)]
+
+
+FAILURES = {
+    "exception": fail,
+    "rollback": lambda session: session.rollback(),
+    "rollback_and_query": lambda session: (session.rollback(), session.get(Wallet, 1)),
+    "flush": lambda session: session.add(Wallet(id=1, balance=0)),
+    "commit": lambda session: session.execute(ADD_ORPHAN),
+    "before_commit": lambda session: listen(session, "before_commit", fail),
+}
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_failure_runs_the_rollback_hook_and_no_after_commit_hook(bank, failure):
+    def handle(event, session):
+        commits_twice(event, session)
+        FAILURES[failure](session)
+
+    factory, log = observed(bank)
+    assert bank.run(handle, session_factory=factory) == ["retry"]
+    rollbacks = 2 if failure == "rollback_and_query" else 1  # the query begins a second Session transaction
+    assert [entry for entry in log if entry[0] != "before_commit"] == [("after_rollback", 0)] * rollbacks
+
+
+@pytest.mark.parametrize("hook", [fail, lambda session: session.execute(ADD_NOTE, {"body": "late"})])
+def test_failing_after_commit_hook_is_logged_and_the_event_stays_applied(bank, caplog, hook):
+    listen(factory := sessionmaker(), "after_commit", hook)
+    assert bank.run(adds, adds, session_factory=factory) == ["applied"] * 2
+    assert bank.notes == ["note"] * 2
+    assert "hook" in caplog.text
+
+
+def test_failing_rollback_hook_does_not_hide_the_handlers_error(bank, caplog):
+    listen(factory := sessionmaker(), "after_rollback", fail)
+    outcomes = bank.run(lambda *given: (adds(*given), 1 / 0), adds, session_factory=factory)
+    assert (outcomes, bank.failures) == (["retry", "applied"], [("ZeroDivisionError", 1)])
+    assert "hook failed" in caplog.text
+
+
+def test_after_commit_hook_can_read_expired_objects(bank):
+    bodies = []
+
+    def handle(event, session):
+        session.add(note := Note(body=str(event.payload)))
+        listen(session, "after_commit", lambda _: bodies.append(note.body))
+        session.commit()
+
+    bank.run(handle, handle)
+    assert bodies == bank.notes == ["0", "1"]
+
+
+@pytest.mark.parametrize("consumer_has_factory", [True, False])
+def test_rehearsal_runs_hooks_once(bank, consumer_has_factory):
+    factory, log = observed(bank)
+    consumer = Consumer("bank", topics=["bank"], session_factory=factory if consumer_has_factory else None)
+
+    @consumer.on("noted")
+    def handle(event, session):
+        commits_twice(event, session)
+        if event.payload["fails"]:
+            raise Reject("no")
+
+    events = [Event(topic="bank", type="noted", payload={"fails": fails}) for fails in (False, True)]
+    Rehearsal(consumer, factory).deliver(*events, shuffled=False, strict=False)
+    assert log == ([("before_commit", 0), ("after_commit", 1), ("after_rollback", 1)] if consumer_has_factory else [])
+
+
+def test_rehearsal_raises_a_hooks_error(bank):
+    consumer = Consumer("bank", topics=["bank"])
+    consumer.on("noted")(lambda event, session: listen(session, "after_commit", fail))
+    with pytest.raises(ValueError, match="hook failed"):
+        Rehearsal(consumer, sessionmaker(bank.engine())).deliver(Event(topic="bank", type="noted", payload={}))
