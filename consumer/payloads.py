@@ -1,8 +1,8 @@
 """Typed payloads: what a handler's annotation says about its events, and their payloads as that type.
 
 ``Envelope[Payment]`` for `Consumer.on`, ``list[Envelope[Payment]]`` for `Consumer.on_batch`. Dataclasses, msgspec Structs and
-whatever else msgspec knows are read by msgspec, strictly: nothing is taken for a number because it looks like one. Pydantic's
-models are read by pydantic, as they are configured.
+whatever else msgspec knows are read by msgspec, strictly: nothing is taken for a number because it looks like one. Pydantic
+models and dataclasses are read by pydantic, as they are configured, also when they are nested in other types.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from typing import Any
 import msgspec
 from msgspec import inspect as types
 
+from consumer.pydantic_reader import LOSSLESS, PydanticReader
 from outbox.envelope import Envelope, is_json
 from outbox.errors import PayloadMismatch, SettingsError
+from outbox.pydantic_json import is_pydantic
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -35,6 +37,7 @@ else:
     _signature = inspect.signature
 
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
+_ANY = types.AnyType()
 #: The one message of msgspec's that quotes the payload.
 _QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
 _PLACE = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
@@ -49,7 +52,7 @@ class Payload:
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
-        self._read = _by_pydantic(kind) if _is_pydantics(kind) else _by_msgspec(kind)
+        self._read = _reader(kind)
 
     def typed(self, event: Envelope) -> Envelope:
         """The event with its payload as the type.
@@ -71,18 +74,37 @@ class Payload:
             raise PayloadMismatch("payload", f"is refused by its type: {type(error).__name__}") from None
 
 
+def _reader(kind: Any) -> Callable[[bytes], Any]:
+    if _is_pydantics(kind):
+        return PydanticReader(kind).read
+    try:
+        return _by_msgspec(kind)
+    except TypeError:  # msgspec supports no union of models, for example
+        if not _contains_pydantic(kind, set()):
+            raise
+        return PydanticReader(kind).read
+
+
 def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
     decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
+    info = types.type_info(kind)
     parts = set()
-    for part in _parts(types.type_info(kind), set()):
-        if isinstance(part, types.CustomType):
+    readers = {}
+    for part in _parts(info, set()):
+        if cls := _pydantic_class(part):
+            readers[cls] = PydanticReader(cls)
+        elif isinstance(part, types.CustomType):
             raise SettingsError(f"no JSON is a {part.cls.__qualname__}")
         parts.add(type(part))
     delicate = not parts.isdisjoint({types.DecimalType, types.DateTimeType, types.TimeType})
 
     def read(data: bytes) -> Any:
         try:
-            value = decoder.decode(data)
+            if readers:
+                prepared = _read_nested(info, LOSSLESS.decode(data), "payload", readers)
+                value = msgspec.convert(prepared, kind, str_keys=True)
+            else:
+                value = decoder.decode(data)
         except msgspec.ValidationError as error:
             raise _mismatch(error) from None
         except (msgspec.DecodeError, RecursionError) as error:
@@ -94,15 +116,76 @@ def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
     return read
 
 
+def _read_nested(info: types.Type, value: Any, path: str, readers: Mapping[Any, PydanticReader]) -> Any:
+    """Replace the pydantic parts of decoded JSON with validated objects, which `msgspec.convert` passes through."""
+    options = _options(info)
+    for option in options:
+        if cls := _pydantic_class(option):
+            # In a union, a dataclass takes objects; a model can only be combined with None.
+            is_model = isinstance(option, types.CustomType)
+            if len(options) == 1 or isinstance(value, dict) or (is_model and value is not None):
+                return readers[cls].read(msgspec.json.encode(value), path)
+        elif isinstance(value, dict) and (fields := _field_types(option, value)):
+            return {
+                key: _read_nested(
+                    fields.get(key, _ANY),
+                    item,
+                    f"{path}.{key}" if hasattr(option, "fields") else f"{path}[...]",
+                    readers,
+                )
+                for key, item in value.items()
+            }
+        elif isinstance(value, list) and (items := dict(enumerate(_item_types(option, value)))):
+            return [_read_nested(items.get(n, _ANY), item, f"{path}[{n}]", readers) for n, item in enumerate(value)]
+    if isinstance(value, msgspec.Raw) and types.DecimalType() in options:
+        return Decimal(bytes(value).decode())
+    return msgspec.json.decode(msgspec.json.encode(value))
+
+
+def _options(info: types.Type) -> list[types.Type]:
+    """Return the members of a union, or the type itself, without metadata."""
+    if isinstance(info, types.Metadata):
+        return _options(info.type)
+    return [each for member in info.types for each in _options(member)] if isinstance(info, types.UnionType) else [info]
+
+
+def _field_types(info: types.Type, value: dict[str, Any]) -> dict[str, types.Type]:
+    """Return the types of a JSON object's values; empty if `info` does not describe the object."""
+    if isinstance(info, types.DictType):
+        return dict.fromkeys(value, info.value_type)
+    if isinstance(info, types.StructType) and info.tag_field and value.get(info.tag_field, info.tag) != info.tag:
+        return {}
+    return {field.encode_name: field.type for field in getattr(info, "fields", ())}
+
+
+def _item_types(info: types.Type, value: list[Any]) -> list[types.Type]:
+    """Return the types of a JSON array's items; empty if `info` does not describe the array."""
+    if isinstance(info, types.CollectionType):
+        return [info.item_type] * len(value)
+    if isinstance(info, types.TupleType):
+        return list(info.item_types)
+    if isinstance(info, types.NamedTupleType) or (isinstance(info, types.StructType) and info.array_like):
+        items = [field.type for field in info.fields]
+        tag = getattr(info, "tag", None)
+        return items if tag is None else [_ANY, *items] if value[:1] == [tag] else []
+    return []
+
+
+def _pydantic_class(info: object) -> Any:
+    """Return the pydantic class that a msgspec type description stands for, or None."""
+    cls = getattr(info, "cls", None)
+    return cls if is_pydantic(typing.get_origin(cls) or cls) else None
+
+
 def _parts(info: object, seen: set[int]) -> Iterator[object]:
-    """A type's description and all that it consists of, once each."""
+    """A type's description and all that it consists of, once each, except for the fields of pydantic classes."""
     if isinstance(info, tuple):
         for each in info:
             yield from _parts(each, seen)
     elif isinstance(info, types.Type | types.Field) and id(info) not in seen:
         seen.add(id(info))
         yield info
-        for name in info.__struct_fields__:
+        for name in () if _pydantic_class(info) else info.__struct_fields__:
             yield from _parts(getattr(info, name), seen)
 
 
@@ -127,7 +210,7 @@ def _refuse_ambiguous(value: Any, path: str) -> None:
     elif isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
             _refuse_ambiguous(getattr(value, name), f"{path}.{name}")
-    elif dataclasses.is_dataclass(value):
+    elif dataclasses.is_dataclass(value) and not is_pydantic(type(value)):
         for field in dataclasses.fields(value):
             _refuse_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}")
     elif isinstance(value, Mapping):
@@ -139,27 +222,25 @@ def _refuse_ambiguous(value: Any, path: str) -> None:
             _refuse_ambiguous(item, f"{path}[{index}]")
 
 
-def _by_pydantic(kind: Any) -> Callable[[bytes], Any]:
-    from pydantic import TypeAdapter, ValidationError
-
-    adapter: TypeAdapter[Any] = TypeAdapter(kind)
-
-    def read(data: bytes) -> Any:
-        try:
-            return adapter.validate_json(data)
-        except ValidationError as error:
-            # Its messages may quote the value: a validator's own, an unknown tag.
-            first, *more = error.errors(include_url=False, include_context=False, include_input=False)
-            path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
-            others = f", and {len(more)} more" if more else ""
-            raise PayloadMismatch(f"payload{path}"[:200], f"{first['type']}{others}") from None
-
-    return read
-
-
 def _is_pydantics(kind: Any) -> bool:
     """Whether a type is a pydantic model or dataclass, or consists of such (``Deposit | Refund``)."""
-    return hasattr(kind, "__pydantic_validator__") or any(map(_is_pydantics, typing.get_args(kind)))
+    return is_pydantic(typing.get_origin(kind) or kind) or any(map(_is_pydantics, typing.get_args(kind)))
+
+
+def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
+    """Return whether a pydantic class occurs in a type's arguments or fields, at any depth."""
+    parts = list(typing.get_args(kind))
+    cls = typing.get_origin(kind) or kind
+    if is_pydantic(cls):
+        return True
+    if hasattr(cls, "__value__"):  # an alias declared with the `type` statement
+        members = [cls.__value__]
+    else:
+        members = list(typing.get_type_hints(cls).values()) if isinstance(cls, type) else []
+    if members and cls not in seen:
+        seen.add(cls)
+        parts += members
+    return any(_contains_pydantic(part, seen) for part in parts)
 
 
 # --- annotations ---------------------------------------------------------------------------------------------------

@@ -37,12 +37,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import groupby, repeat
 from operator import attrgetter, itemgetter
 from typing import Any, Final, Generic, Literal, get_args
 
 import msgspec
 
+from outbox import pydantic_json
 from outbox.errors import InvalidEvent, UndecodableEntry
 
 if sys.version_info >= (3, 13):
@@ -107,7 +109,8 @@ class Event:
     Args:
         topic: where it is published; letters, digits and ``._/-``, at most 200.
         type: what happened, e.g. ``payment.received``; at most 200 characters, none of them control characters.
-        payload: any JSON value, dataclass, msgspec Struct or pydantic model; or bytes together with `content_type`.
+        payload: any JSON value, dataclass, msgspec Struct, pydantic model or pydantic dataclass; or bytes together
+            with `content_type`. Pydantic objects are serialized by pydantic, in JSON mode and with aliases.
             Stored and delivered byte-equal. Integers are exact; Decimals become JSON strings, so they are exact too.
         key: what the event is about (an account, an order). Events of one key are published in commit order.
         version: the entity's version after the change, 0 to 2**63-1; lets a consumer skip what is older than applied.
@@ -455,6 +458,8 @@ def _plain(value: Any, path: str, depth: int) -> Any:
         return value
     if depth > _MAX_DEPTH:
         raise InvalidEvent(path, f"is nested deeper than {_MAX_DEPTH}")
+    if kind is not dict and kind is not list and pydantic_json.is_pydantic(kind):
+        return _plain_pydantic(value, path, depth)
     if isinstance(value, Mapping):
         plain: dict[str, Any] = {}
         for key, item in value.items():
@@ -496,16 +501,24 @@ def _plain(value: Any, path: str, depth: int) -> Any:
         raise InvalidEvent(path, "is bytes, which JSON cannot hold; make the whole payload bytes with a content_type")
     if isinstance(value, msgspec.Struct):
         try:
+            value = pydantic_json.dump_nested(value, path, partial(_plain_pydantic, depth=depth))
             fields = msgspec.to_builtins(value, builtin_types=_LEAVES)
+        except InvalidEvent:
+            raise
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidEvent(path, f"has no JSON form: {error}") from None
         return _plain(fields, path, depth + 1)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
         return _plain(fields, path, depth + 1)
-    if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # pydantic 2, without depending on it
+    if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # imitates a pydantic model
         return _plain(value.model_dump(by_alias=True), path, depth + 1)
     raise InvalidEvent(path, f"is a {kind.__name__}, which has no JSON form here")
+
+
+def _plain_pydantic(value: Any, path: str, depth: int) -> Any:
+    plain = partial(_plain, path=path, depth=depth + 1)
+    return plain(pydantic_json.dump(value, path, fallback=plain))
 
 
 # --- the wire ------------------------------------------------------------------------------------------------------

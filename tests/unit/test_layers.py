@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 FLOORS: dict[str, list[set[str]]] = {
     "outbox": [
         {"errors", "redaction", "words"},
+        {"pydantic_json"},
         {"envelope", "address"},
         {"settings", "telemetry", "retry", "logs", "otel", "health"},
         {"monitor"},
@@ -30,6 +31,7 @@ FLOORS: dict[str, list[set[str]]] = {
         {"cli"},
     ],
     "consumer": [
+        {"pydantic_reader"},
         {"settings", "tables", "blame", "payloads", "timeouts", "loops", "roles", "forwarding", "repeats", "unawaited"},
         {"ledger", "handlers"},
         {"calls", "notes"},
@@ -48,7 +50,7 @@ ALONE = {"outbox.embedded"}
 #: What consumer may use of outbox: the published language.
 LANGUAGE = {
     "errors", "redaction", "words", "envelope", "settings", "telemetry", "logs", "otel", "retry", "health", "monitor", "transport",
-    "schema", "partitions", "transaction", "roles",
+    "schema", "partitions", "transaction", "roles", "pydantic_json",
 }  # fmt: skip
 #: Named exceptions: module, and what it may import besides.
 EXCEPTIONS = {

@@ -77,7 +77,7 @@ class Checked:
 
 @dataclass
 class Strange:
-    model: Model
+    number: complex
 
 
 class Named(NamedTuple):
@@ -213,7 +213,7 @@ def misled_too(event: Model, session: Any) -> None: ...
             r"the annotation of event, Envelope\[Nowhere\], cannot be resolved .*NameError: name 'Nowhere'",
         ),
         (broken, False, "cannot be resolved"),
-        (impossible, False, r"Strange cannot be the type of a payload: no JSON is a Model"),
+        (impossible, False, r"Strange cannot be the type of a payload: no JSON is a complex"),
         (ambiguous, False, "cannot be the type of a payload: Type unions may not contain more than one"),
         (misled, False, r"gets envelopes: annotate event with Envelope\[.*Payment\]"),
         (misled_too, False, r"gets envelopes: annotate event with Envelope\[.*Model\]"),
