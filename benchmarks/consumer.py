@@ -1,21 +1,30 @@
-"""Consuming events whose handler is one UPDATE: our worker beside loops that one would write by hand, with the same handler, and with one
-that does the same for a whole batch. By hand there is a transaction and an XACK a message, once with SQLAlchemy, which the ratios are to, and once
-with psycopg; and a transaction and an XACK for all messages of a read, where one that fails fails all."""
+"""Consumer throughput: our worker against hand-written loops with the same handler.
+
+The baseline uses SQLAlchemy with one transaction and one XACK per event. The first rows have a handler of one UPDATE, and
+include psycopg loops with one transaction per event and per 500 events. Three groups follow, each with its own baseline:
+
+* an ORM handler that locks, loads and changes a row;
+* 1 ms added to each round trip to PostgreSQL (`benchmarks.delay_proxy`);
+* an application that updates the same rows while a backlog drains (`benchmarks.application`). The rate is the
+  consumer's; latencies and deadlocks are the application's.
+"""
 
 from __future__ import annotations
 
 import gc
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import Any
 
 import psycopg
 import redis
 import sqlalchemy
 from sqlalchemy import text
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from benchmarks import application, delay_proxy
 from benchmarks.measure import Bench, size, value
 from consumer import Consumer, Envelope, Execute
 from consumer.settings import ConsumerSettings
@@ -37,8 +46,29 @@ _LEDGER_RAW = (
     "INSERT INTO processed_messages (consumer, event_id) VALUES ('by hand', %s) ON CONFLICT DO NOTHING RETURNING 1"
 )
 _LEDGER = text(_LEDGER_RAW.replace("%s", ":id"))
+_GROUP = "by-hand"
 #: At least so many are done before the clock runs: connections are made then, and statements compiled.
 _WARM = 50
+#: Longest measurement beside a backlog; several times PostgreSQL's deadlock_timeout of 1 s.
+_BACKLOG_SECONDS = 3.0
+
+Handler = Callable[[Envelope, Session], Execute | None]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Wallet(Base):
+    __tablename__ = "wallet"
+    id: Mapped[str] = mapped_column(primary_key=True)
+    balance: Mapped[int] = mapped_column(sqlalchemy.BigInteger)
+
+
+def credit_orm(event: Envelope, session: Session) -> None:
+    wallet = session.get(Wallet, event.key, with_for_update=True)
+    assert wallet is not None
+    wallet.balance += event.payload["amount_halala"]
 
 
 def credit(event: Envelope, session: Session) -> None:
@@ -58,7 +88,22 @@ def credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any])
 
 
 def run(bench: Bench) -> None:
-    """All sides' turns; the baseline gets a tenth of the messages, being that much slower."""
+    """Measure one round of all rows."""
+    run_guarded(bench)
+    events = max(100, bench.events // 100)
+    for name, role, count in bench.order([("by hand", "baseline", events), ("worker", "", 2 * events)]):
+        with (
+            _backlog(bench, bench.postgres, role, credit_orm, count) as consume,
+            bench.turn(f"ORM handler: {name}", role=role, table="wallet") as turn,
+        ):
+            while turn.events < count:
+                turn.events += consume()
+    _with_network_delay(bench)
+    _beside_application(bench)
+
+
+def run_guarded(bench: Bench) -> None:
+    """Create the tables and measure the rows that `benchmarks.guard` checks. Slower sides get fewer events."""
     gc.collect()
     spare_collector()  # as all commands of ours do at their start; here for every side
     some = max(1000, bench.events // 5)
@@ -81,7 +126,103 @@ def run(bench: Bench) -> None:
         batches.details["ledger_bytes"] = round(size(db, "processed_messages") / done)
 
 
-def _fill(client: redis.Redis, topic: str, events: int) -> None:
+def _with_network_delay(bench: Bench) -> None:
+    events = max(50, bench.events // 500)
+    sides: list[tuple[str, str, Handler, int]] = [
+        ("by hand", "baseline", credit, events),
+        ("worker, Session handler", "", credit, 2 * events),
+        ("worker, Execute", "", credit_left, 10 * events),
+    ]
+    with delay_proxy.delayed(bench.postgres, seconds=0.001) as (url, pid):
+        bench.excluded.append(pid)
+        round_trip_ms = delay_proxy.round_trip_ms(url)
+        for name, role, handler, count in bench.order(sides):
+            with (
+                _backlog(bench, url, role, handler, count) as consume,
+                bench.turn(
+                    f"1 ms network delay: {name}", role=role, table="wallet", round_trip_ms=round_trip_ms
+                ) as turn,
+            ):
+                while turn.events < count:
+                    turn.events += consume()
+
+
+def _beside_application(bench: Bench) -> None:
+    events = max(500, bench.events // 5)
+    for name, role in bench.order([("by hand", "baseline"), ("worker", "")]):
+        with (
+            _backlog(bench, bench.postgres, role, credit, events, application.WALLETS) as consume,
+            bench.turn(f"application beside a backlog: {name}", role=role) as turn,
+            application.transferring(bench.postgres, turn.details),
+        ):
+            started = time.perf_counter()
+            while turn.events < events and turn.seconds < _BACKLOG_SECONDS:
+                turn.events += consume()
+                turn.seconds = time.perf_counter() - started
+
+
+@contextmanager
+def _backlog(
+    bench: Bench, url: str, role: str, handler: Handler, events: int, wallets: int = 1000
+) -> Iterator[Callable[[], int]]:
+    """Warm up the hand-written loop (the baseline) or a worker, then add `events` to its stream.
+
+    Yields a function that consumes one batch and returns its size. Balances are checked against the ledger on exit.
+    """
+    topic = f"backlog-{len(bench.turns)}"
+    start = _session_loop if role == "baseline" else _session_worker
+    with redis.Redis.from_url(bench.valkey) as client:
+        _fill(client, topic, _WARM, wallets)
+        with start(url, bench.valkey, topic, handler) as consume:
+            warm = 0
+            while warm < _WARM:
+                warm += consume()
+            _fill(client, topic, events, wallets)
+            yield consume
+    with psycopg.connect(bench.postgres) as db:
+        applied = value(db, "SELECT count(*) FROM processed_messages")
+        assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * applied, "balances do not match the ledger"
+
+
+@contextmanager
+def _session_loop(postgres: str, valkey: str, topic: str, handler: Handler) -> Iterator[Callable[[], int]]:
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(postgres))
+    try:
+        with redis.Redis.from_url(valkey) as client:
+            client.xgroup_create(f"{{{topic}}}", _GROUP, "0")
+            yield lambda: _apply_each(engine, client, topic, handler, _read(client, topic, 500))
+    finally:
+        engine.dispose()
+
+
+@contextmanager
+def _session_worker(postgres: str, valkey: str, topic: str, handler: Handler) -> Iterator[Callable[[], int]]:
+    consumer = Consumer(topic, topics=[topic])
+    consumer.on("payment.received")(handler)
+    settings = ConsumerSettings(database_url=postgres, redis_url=valkey)  # type: ignore[arg-type]  # strings are accepted
+    with closing(Worker(consumer, settings)) as worker:
+        yield lambda: sum(worker.run_once().values())
+
+
+def _read(client: redis.Redis, topic: str, count: int) -> list[Any]:
+    reply: Any = client.xreadgroup(_GROUP, "one", {f"{{{topic}}}": ">"}, count=count)
+    return next(iter(reply.values()))[0] if isinstance(reply, dict) else reply[0][1]
+
+
+def _apply_each(
+    engine: sqlalchemy.Engine, client: redis.Redis, topic: str, handler: Handler, entries: list[Any]
+) -> int:
+    """Run the baseline, one transaction and one XACK per event, and return the number of events."""
+    for receipt, fields in entries:
+        event = decode(topic, fields)
+        with Session(engine) as session, session.begin():
+            if session.execute(_LEDGER, {"id": event.id}).first():
+                handler(event, session)
+        client.xack(f"{{{topic}}}", _GROUP, receipt)
+    return len(entries)
+
+
+def _fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> None:
     now = int(time.time() * 1000)
     for start in range(0, events, 1000):
         with client.pipeline(transaction=False) as pipeline:
@@ -91,24 +232,19 @@ def _fill(client: redis.Redis, topic: str, events: int) -> None:
                     f"{{{topic}}}",
                     {
                         "data": b'{"amount_halala":5000,"note":"' + b"x" * 160 + b'"}', "id": str(event_id),
-                        "type": "payment.received", "subject": f"wallet-{n % 1000}", "version": n,
+                        "type": "payment.received", "subject": f"wallet-{n % wallets}", "version": n,
                     },
                 )  # fmt: skip
             pipeline.execute()
 
 
 def _by_hand(bench: Bench, topic: str, events: int) -> None:
-    stream, group = f"{{{topic}}}", "by-hand"
+    stream, group = f"{{{topic}}}", _GROUP
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(bench.postgres))
     with redis.Redis.from_url(bench.valkey) as client, psycopg.connect(bench.postgres) as connection:
 
         def with_session(entries: list[Any]) -> None:
-            for receipt, fields in entries:
-                event = decode(topic, fields)
-                with Session(engine) as session, session.begin():
-                    if session.execute(_LEDGER, {"id": event.id}).first():
-                        credit(event, session)
-                client.xack(stream, group, receipt)
+            _apply_each(engine, client, topic, credit, entries)
 
         def with_psycopg(entries: list[Any]) -> None:
             for entry in entries:
@@ -129,8 +265,7 @@ def _by_hand(bench: Bench, topic: str, events: int) -> None:
         }[topic]
 
         def handled(count: int) -> int:
-            reply: Any = client.xreadgroup(group, "one", {stream: ">"}, count=count)
-            entries = next(iter(reply.values()))[0] if isinstance(reply, dict) else reply[0][1]
+            entries = _read(client, topic, count)
             handle(entries)
             return len(entries)
 

@@ -83,7 +83,8 @@ def measure(suites: Collection[str]) -> Ratios:
                     db.execute("ALTER DATABASE writer SET synchronous_commit = off")
                 urls = pg.url.removesuffix("postgres") + suite, kv.url.removesuffix("0") + str(place)
                 with closing(Bench(*urls, _EVENTS, round=number)) as bench:
-                    importlib.import_module(f"benchmarks.{suite}").run(bench)
+                    module = importlib.import_module(f"benchmarks.{suite}")
+                    getattr(module, "run_guarded", module.run)(bench)
                 rounds[suite].append(bench.turns)
     return {
         suite: {side["what"]: side["ratio"]["median"] for side in summary(turns) if side["role"] == ""}

@@ -92,6 +92,8 @@ class Bench:
         self._db = psycopg.connect(postgres, autocommit=True)
         self._db.execute("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         self._client = redis.Redis.from_url(valkey)
+        #: Child processes that simulate the environment; their CPU time and memory are not attributed to a side.
+        self.excluded: list[int] = []
         self._servers = (int(stat(self._db.info.backend_pid)[1]), int(self._client.info("server")["process_id"]))
 
     @classmethod
@@ -180,14 +182,18 @@ class Bench:
 
     def _cpu(self, process: int) -> list[float]:
         postgres, valkey = self._servers
-        return [cpu_seconds(postgres), cpu_seconds(valkey), cpu_seconds(process, without=self._servers)]
+        return [
+            cpu_seconds(postgres),
+            cpu_seconds(valkey),
+            cpu_seconds(process, without=(*self._servers, *self.excluded)),
+        ]
 
     @contextmanager
     def _looking_at_memory(self, turn: Turn) -> Iterator[None]:
         over = threading.Event()
 
         def look() -> None:
-            turn.memory_bytes = max(turn.memory_bytes, memory_bytes(turn.process, self._servers))
+            turn.memory_bytes = max(turn.memory_bytes, memory_bytes(turn.process, (*self._servers, *self.excluded)))
 
         def go_on() -> None:
             while not over.wait(_LOOK_SECONDS):

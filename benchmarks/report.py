@@ -100,7 +100,10 @@ def _side(name: str, names: list[str], rounds: list[dict[str, Turn]]) -> dict[st
     details = [turn.details for turn, _ in measured]
     for key in dict.fromkeys(key for found in details for key in found):
         values = [each[key] for each in details if key in each]
-        side[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
+        if key.startswith("total_"):  # a median would hide a deadlock that occurs in only one round
+            side[key] = sum(values)
+        else:
+            side[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
     return side
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks import behaviour, growth, jobs, latency, outboxes
+from benchmarks import behaviour, consumer, growth, jobs, latency, outboxes, report
 from benchmarks.measure import Bench
 from benchmarks.peers import wallet
 from outbox.embedded import PostgresServer, ValkeyServer
@@ -57,6 +57,24 @@ def test_outboxes_are_drained_consumed_and_timed(
     # Those that were there at the first look do not count; the relay may have published all in one batch.
     assert 0 < turns["consuming: ours"].events < 3000
     assert 0 < turns["latency: ours"].details["p50_ms"] <= turns["latency: ours"].details["p99_ms"] < 10_000
+
+
+@pytest.mark.long
+def test_consumer_groups_have_their_own_baselines(
+    own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
+) -> None:
+    bench = Bench(own_postgres().url, own_valkey().url, 500)
+    consumer.run(bench)
+    turns = {turn.what: turn for turn in bench.turns}
+    sides = {side["what"]: side for side in report.summary([bench.turns, bench.turns])}
+    for group, name in (("ORM handler", "worker"), ("1 ms network delay", "worker, Execute")):
+        ratio = turns[f"{group}: {name}"].rate / turns[f"{group}: by hand"].rate
+        assert sides[f"{group}: {name}"]["ratio"]["median"] == pytest.approx(ratio, rel=0.01)
+    assert sides["1 ms network delay: by hand"]["round_trip_ms"] >= 1
+    name = "application beside a backlog: by hand"
+    assert 0 < sides[name]["p50_ms"] <= sides[name]["p99_ms"]
+    assert sides[name]["total_deadlocks"] == 0
+    assert sides[name]["total_transfers"] == 2 * turns[name].details["total_transfers"]
 
 
 def test_what_is_lost_or_done_twice_is_said_though_the_sum_is_right(empty_database_url: str) -> None:
