@@ -218,7 +218,8 @@ def first(results: dict[str, Any]) -> Iterator[str]:
     for words, suite, what, by_hand in _FIRST:
         sides = {side["what"]: side for side in results["suites"][suite]["sides"]}
         ours, other = (sides[name]["events_per_second"] for name in (what, by_hand))
-        low, *_, high = ratios = sorted(map(truediv, ours["rounds"], other["rounds"]))
+        ratios = sorted(map(truediv, ours["rounds"], other["rounds"]))
+        low, high = ratios[0], ratios[-1]
         said = f"{other['median']:,} ({by_hand.removeprefix('by hand: ')})"
         yield f"| {words} | {ours['median']:,} | {said} | {statistics.median(ratios):.1f} ({low:.1f} to {high:.1f}) |"
     paced = {side["what"].removeprefix("commit to effect: "): side for side in results["suites"]["latency"]["sides"]}
