@@ -103,7 +103,7 @@ def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
 def _python(lowest: tuple[int, int]) -> str:
     """Ours, or the first newer one on PATH or of pyenv, when the library asks for that."""
     if sys.version_info >= lowest:
-        return sys.executable
+        return os.path.realpath(sys.executable)  # part of the cache key, which all checkouts share
     for minor in range(lowest[1], lowest[1] + 5):
         name = f"python3.{minor}"
         others = sorted(Path("~/.pyenv/versions").expanduser().glob(f"3.{minor}.*/bin/{name}"))
