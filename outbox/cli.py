@@ -52,6 +52,7 @@ from outbox.errors import SettingsError
 from outbox.health import Health
 from outbox.logs import LogFormat, configure_logging
 from outbox.monitor import monitored
+from outbox.moves import NOT_ADOPTED
 from outbox.relay import Relay
 from outbox.retry import Stop
 from outbox.roles import ROLES, script
@@ -572,6 +573,8 @@ def _lines(found: operations.Status) -> Iterator[str]:
     yield f"relays {relays} · epoch {found.epoch} · batch {found.batch} · Redis memory: {memory}"
     if found.stale:
         yield f"NOTHING IS PUBLISHED: {found.stale}"
+    elif found.moved:
+        yield f"NOTHING IS PUBLISHED: {NOT_ADOPTED}"
     elif found.relays == 0 and found.unpublished and not found.redis_error:
         yield f"NO RELAY IS CONNECTED, and {found.unpublished:,} events wait for one. Start it: outbox relay"
     if found.redis_error:

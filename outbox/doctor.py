@@ -15,6 +15,7 @@ from typing import Final, Literal, TypeVar
 
 import psycopg
 
+from outbox import moves
 from outbox import schema as schemas
 from outbox.errors import OtherOutbox, SchemaError, SettingsError, StreamUnusable, TransportError
 from outbox.partitions import MOVED_ROWS, Partition
@@ -236,6 +237,7 @@ class _Published:
         outbox: `Store.identity`.
         unsealed: topics with events that no relay has seen.
         relays: as `Store.relays`.
+        moved: as `outbox.moves.Location.moved`.
     """
 
     outbox: str
@@ -243,6 +245,7 @@ class _Published:
     heads: Sequence[StreamHead]
     unsealed: Collection[str]
     relays: int | None
+    moved: bool
 
 
 def _look_into_database(
@@ -465,7 +468,7 @@ def _outbox(connection: Connection, store: Store, settings: RelaySettings, known
         heads, known.progress = store.heads(connection), store.progress(connection)
         known.published = _Published(
             store.identity(connection), store.epoch(connection), heads, store.unsealed(connection, _UNSEALED),
-            store.relays(connection),
+            store.relays(connection), moves.locate(connection, store.schema).moved,
         )  # fmt: skip
     known.streams = [head.stream for head in heads]
     yield from _lanes(heads, settings)
@@ -580,6 +583,8 @@ def _publishing(
     )  # fmt: skip
     if why := stale(markers, known.epoch):
         yield error("stale-relay", *parted(why))
+    elif known.moved:
+        yield warning("relay-missing", *parted(moves.NOT_ADOPTED))
     elif known.relays == 0 and waits:
         yield warning(
             "relay-missing", "events wait to be published, and no relay is connected", "Start one: outbox relay"

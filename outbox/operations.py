@@ -11,6 +11,7 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import TypeVar
 
+from outbox import moves
 from outbox import schema as schemas
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import SettingsError, StreamUnusable, TransportError
@@ -131,6 +132,7 @@ class Status:
         unsealed: by topic: committed events that no relay has seen yet (counted up to a million), and the oldest's age.
         side_streams: those that hold something, or of which something was put aside.
         stale: why nothing at all is published from this database: `StaleRelay`; None: that is not so.
+        moved: the outbox comes from another cluster and no relay has adopted it; all its events count as `unsealed`.
     """
 
     relays: int | None
@@ -142,6 +144,7 @@ class Status:
     streams: list[StreamStatus]
     side_streams: list[SideStreamStatus]
     stale: str | None = None
+    moved: bool = False
 
     @property
     def unpublished(self) -> int:
@@ -189,7 +192,7 @@ def _status(
         *_put_aside(store, connection, consumer_schema),
     ))  # fmt: skip
     relays, epoch = ask(lambda: (store.relays(connection), store.epoch(connection)))
-    unsealed = ask(lambda: store.unsealed(connection, counted))
+    location, unsealed = ask(lambda: (moves.locate(connection, store.schema), store.unsealed(connection, counted)))
     seen = []
     for head in heads:
         found, state = markers.get(head.stream, unanswered), states.get(head.stream, unanswered or _NOTHING)
@@ -201,7 +204,7 @@ def _status(
     shares = ask(lambda: store.shares(connection, {part for each in seen for part in each.parts()}))
     return Status(
         relays, epoch, newest.seq if newest else 0, share, str(unanswered) if unanswered else None, unsealed,
-        [_stream(each, shares, known) for each in seen], [], stale(markers, epoch),
+        [_stream(each, shares, known) for each in seen], [], stale(markers, epoch), location.moved,
     ), known  # fmt: skip
 
 

@@ -24,6 +24,7 @@ from typing import TypeVar
 
 import psycopg
 
+from outbox import moves
 from outbox import schema as schemas
 from outbox.envelope import Run, wire
 from outbox.errors import (
@@ -156,7 +157,6 @@ class Relay:
         self._process_id = 0  # that has opened it
         self._outbox = ""  # what tells it from others
         self._epoch = 1
-        self._timeline: int | None = None
         self._seq = 0
         self._window = Window(BEGINNING, BEGINNING, 0, False)
         self._batch_rows = settings.batch_rows  # of the next batch
@@ -246,23 +246,10 @@ class Relay:
         """
         counts = Counts()
         try:
-            self._load()
-            self._streams.write_pauses(self._connect())
-            if time.monotonic() >= self._check_due:
-                self._check_due = time.monotonic() + self._settings.check_seconds
-                self._streams.load_pauses(self._connect())
-                self._streams.check_memory()
-                self._check(counts)
-                if any(stream.paused == "length" for stream in self._streams.values()):
-                    self._groups_due = 0.0  # look now whether it can go on
-            if time.monotonic() >= self._groups_due:
-                self._look_after_streams(counts)
-            self._drain(counts)
-            self._streams.write_pauses(self._connect())
-            if time.monotonic() >= self._retention_due:
-                self._drop_old()
+            with moves.fenced():
+                self._iterate(counts)
         except AlreadySealed:
-            # Somebody else is at work. Everything believed is forgotten, and read again next time.
+            # Another relay is active, or the database has changed: reload in the next iteration.
             self._observe(StandBy(self._seq + 1))
             self._loaded = False
             counts.standing_by = True
@@ -279,6 +266,23 @@ class Relay:
         self._stood_by = counts.standing_by
         counts.behind = sum(not stream.current for stream in self._streams.values())
         return counts
+
+    def _iterate(self, counts: Counts) -> None:
+        self._load()
+        self._streams.write_pauses(self._connect())
+        if time.monotonic() >= self._check_due:
+            self._check_due = time.monotonic() + self._settings.check_seconds
+            self._streams.load_pauses(self._connect())
+            self._streams.check_memory()
+            self._check(counts)
+            if any(stream.paused == "length" for stream in self._streams.values()):
+                self._groups_due = 0.0  # look now whether it can go on
+        if time.monotonic() >= self._groups_due:
+            self._look_after_streams(counts)
+        self._drain(counts)
+        self._streams.write_pauses(self._connect())
+        if time.monotonic() >= self._retention_due:
+            self._drop_old()
 
     def _drain(self, counts: Counts) -> None:
         """Seal and publish until nothing is new or a look at the streams is due; the next batches are read and sealed while
@@ -310,12 +314,15 @@ class Relay:
         connection = self._connect()
         if time.monotonic() >= self._partitions_due:
             self._make_partitions(connection)
-        looking = time.monotonic() >= self._check_due
-        if self._loaded and not (looking and self._store.timeline(connection) != self._timeline):
+        if self._loaded:
             return
-        if self._store.is_foreign(connection):
-            self._rebase(connection)
-        self._timeline = self._store.timeline(connection)
+        location = moves.locate(connection, self._store.schema)
+        if location.moved:
+            self._adopt(connection)
+            location = moves.locate(connection, self._store.schema)
+        if location.moved:
+            raise AlreadySealed("rows of another cluster are still being copied into the outbox")
+        self._store.pin(location)
         followed = self._store.follow_timeline(connection)
         self._epoch, self._outbox = self._store.epoch(connection), self._store.identity(connection)
         if followed:
@@ -348,17 +355,12 @@ class Relay:
                 extra={"action": "partitions_denied"},
             )
 
-    def _rebase(self, connection: Connection) -> None:
+    def _adopt(self, connection: Connection) -> None:
         self._pulse.into("the adoption of a restored outbox", _ADOPTION_SECONDS)
         try:
-            events = self._store.rebase(connection)
+            moves.adopt(connection, self._store.schema, self._store.timeline(connection))
         finally:
             self._pulse.out()
-        _log.error(
-            "this database was restored into another cluster, whose transaction ids are smaller: all %d events of the "
-            "outbox are published again in a new epoch; consumers recognise what they have done",
-            events, extra={"action": "rebased", "events": events},
-        )  # fmt: skip
 
     # --- sealing ---
 
@@ -392,7 +394,7 @@ class Relay:
             seq=self._seq + 1, token="", epoch=self._epoch, prev=window.prev, snap=window.snap,
             after=window.after, last=rows[-1][POSITION], done=done, events=len(rows),
         )  # fmt: skip
-        batch = self._store.seal(connection, batch, parts, self._timeline)
+        batch = self._store.seal(connection, batch, parts)
         self._seq, self._window = batch.seq, batch.rest
         self._observe(Sealed(batch.seq, batch.events, len(parts)))
         # Made ready for the wire here, beside the publishing of the batch before.
@@ -689,7 +691,7 @@ class Relay:
                 self._streams.trim_idle(name)
                 self._refused.pop(name, None)
                 return
-            missing = self._streams.inspect(connection, name, self._epoch, self._timeline)
+            missing = self._streams.inspect(connection, name, self._epoch)
         except TransportUnavailable:
             raise
         except TransportError as error:

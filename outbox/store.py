@@ -2,8 +2,8 @@
 
 Invariants:
 
-* Rows of the outbox are inserted once and never updated or deleted. (One exception moves rows from the default partition
-  to their own, see `outbox.partitions`; a moved row keeps its position and transaction id.)
+* Rows of the outbox are inserted once and never updated or deleted. (Two exceptions: `outbox.partitions` moves rows out of
+  the default partition unchanged, and `outbox.moves` replaces the transaction ids of another cluster.)
 * The relay reads **windows between two snapshots**: the rows visible in `snap` and not in `prev`, ordered by position.
   Ids are handed out before commit, so neither a last id nor a lowest running transaction will do: the first loses
   what commits late, the second stops for any open transaction and breaks the order of a key. In a window nothing is
@@ -35,6 +35,7 @@ from typing import Any, Final, LiteralString
 import psycopg
 from psycopg import sql
 
+from outbox import moves
 from outbox import schema as schemas
 from outbox.envelope import ROW
 from outbox.errors import AlreadySealed
@@ -262,20 +263,24 @@ class Store:
             "row": sql.SQL(_ROW),
             "in_window": sql.SQL(_IN_WINDOW),
             "selected": sql.SQL(_SELECTED),
+            "fence": sql.SQL("TRUE"),
         } | {
             name: sql.Identifier(schema, name)
             for name in ("outbox", "outbox_batch", "outbox_stream", "outbox_epoch", "outbox_group", "outbox_pause")
         }
         self._partitions = Partitions(schema, "outbox", "position")
-        self._composed: dict[tuple[str, int | None], sql.Composed] = {}
+        self._composed: dict[str, sql.SQL] = {}
 
-    def _sql(self, statement: str, timeline: int | None = None) -> sql.Composed:
-        """The statement; ``{there}`` in it is a condition: the server is on this timeline, if one is given."""
-        composed = self._composed.get((statement, timeline))
+    def pin(self, location: moves.Location) -> None:
+        """Make the statements that contain ``{fence}`` fail anywhere but at `location`; see `outbox.moves.fence`."""
+        self._names["fence"] = moves.fence(self.schema, location)
+        self._composed.clear()
+
+    def _sql(self, statement: str) -> sql.SQL:
+        """Fill in names and fragments. Cached as text, because psycopg renders a `Composed` on every execution."""
+        composed = self._composed.get(statement)
         if composed is None:
-            there = sql.SQL("TRUE" if timeline is None else f"{_TIMELINE} = {timeline}")
-            composed = sql.SQL(statement).format(**self._names, there=there)
-            self._composed[statement, timeline] = composed
+            composed = self._composed[statement] = sql.SQL(sql.SQL(statement).format(**self._names).as_string(None))
         return composed
 
     # --- reading the outbox ---
@@ -306,7 +311,7 @@ class Store:
                     SELECT x FROM pg_snapshot_xip(%(prev)s::pg_snapshot) x
                     WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
             )
-            SELECT pg_current_snapshot()::text, min(position) FROM fresh
+            SELECT pg_current_snapshot()::text, min(position) FROM fresh WHERE {fence}
             """),
             {"prev": window.prev},
         ).fetchone()
@@ -338,6 +343,7 @@ class Store:
             SELECT page.*, pg_current_snapshot()::text
             FROM (SELECT) AS always
                  LEFT JOIN (SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row} FROM fresh) page ON true
+            WHERE {fence}
             """),
             {"prev": window.prev, "few": _FEW, "share": size_bytes // min(_FEW, rows)},
         )
@@ -362,7 +368,7 @@ class Store:
             connection,
             self._sql("""
             SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row}
-            FROM {outbox} WHERE position > %(after)s AND {in_window} ORDER BY position LIMIT %(rows)s
+            FROM {outbox} WHERE position > %(after)s AND {in_window} AND {fence} ORDER BY position LIMIT %(rows)s
             """),
             parameters,
         )
@@ -374,7 +380,7 @@ class Store:
             SELECT data, {row}, bytes
             FROM (
                 SELECT *, sum(octet_length(data)) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS bytes
-                FROM {outbox} WHERE position > %(after)s AND {in_window} ORDER BY position LIMIT %(rows)s
+                FROM {outbox} WHERE position > %(after)s AND {in_window} AND {fence} ORDER BY position LIMIT %(rows)s
             ) page
             WHERE bytes - octet_length(data) < %(bytes)s
             ORDER BY position
@@ -389,7 +395,8 @@ class Store:
             connection,
             self._sql("""
             SELECT data, {row}
-            FROM {outbox} WHERE position > %(after)s AND position <= %(last)s AND {in_window} AND topic = %(topic)s
+            FROM {outbox}
+            WHERE position > %(after)s AND position <= %(last)s AND {in_window} AND topic = %(topic)s AND {fence}
             ORDER BY position
             """),
             {
@@ -398,32 +405,25 @@ class Store:
         )  # fmt: skip
 
     @staticmethod
-    def _rows(connection: Connection, statement: sql.Composed, parameters: dict[str, Any]) -> list[Row]:
+    def _rows(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
         with connection.cursor(binary=True) as cursor:
             return cursor.execute(statement, parameters).fetchall()
 
     # --- batches ---
 
-    def seal(
-        self, connection: Connection, batch: Batch, parts: Sequence[StreamPart], timeline: int | None = None
-    ) -> Batch:
+    def seal(self, connection: Connection, batch: Batch, parts: Sequence[StreamPart]) -> Batch:
         """Seal a batch (its token is made here) with what it brings to each stream; durable when it returns.
 
-        Args:
-            timeline: where the batch was read; None: not known.
-
         Raises:
-            AlreadySealed: another relay has sealed this number, perhaps so long ago that retention has deleted it; or the
-                server is on another timeline: behind a pooler, nothing else tells a relay that its snapshots are another
-                server's.
+            AlreadySealed: another relay has sealed this number, perhaps so long ago that retention has deleted it.
         """
         try:
             row = connection.execute(
                 self._sql("""
                 WITH sealed AS (
-                    INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events)
-                    SELECT %s, %s, %s::pg_snapshot, %s::pg_snapshot, %s, %s, %s, %s
-                    WHERE {there} AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) = %s
+                    INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events, sealed_by)
+                    SELECT %s, %s, %s::pg_snapshot, %s::pg_snapshot, %s, %s, %s, %s, pg_current_xact_id()
+                    WHERE {fence} AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) = %s
                     RETURNING seq, token
                 ), parts AS (
                     INSERT INTO {outbox_stream} (stream, seq, lanes, events)
@@ -431,7 +431,7 @@ class Store:
                     FROM sealed, unnest(%s::text[], %s::integer[], %s::integer[]) AS part (stream, lanes, events)
                 )
                 SELECT token::text FROM sealed
-                """, timeline),
+                """),
                 (
                     batch.seq, batch.epoch, batch.prev, batch.snap, batch.after, batch.last, batch.done, batch.events,
                     batch.seq - 1, [p.stream for p in parts], [p.lanes for p in parts], [p.events for p in parts],
@@ -440,12 +440,16 @@ class Store:
         except psycopg.errors.UniqueViolation as error:
             raise AlreadySealed(f"batch {batch.seq} is another relay's") from error
         if row is None:
-            raise AlreadySealed(f"batch {batch.seq} is past, or was read on another timeline")
+            raise AlreadySealed(f"batch {batch.seq} does not follow the newest batch")
         return replace(batch, token=row[0])
 
     def newest(self, connection: Connection) -> Batch | None:
         """The newest sealed batch."""
         return self.batch_up_to(connection, 2**63 - 1)
+
+    def _newest_valid(self, connection: Connection) -> Batch | None:
+        """The newest batch, or None in a moved outbox, where every event has to be sealed again."""
+        return None if moves.locate(connection, self.schema).moved else self.newest(connection)
 
     def oldest_seq(self, connection: Connection) -> int | None:
         """The oldest batch that is still there. Walks outbox_batch_pkey."""
@@ -455,7 +459,8 @@ class Store:
 
     def token(self, connection: Connection, seq: int) -> str | None:
         """The token of a batch, None if it is not there. Uses outbox_batch_pkey."""
-        row = connection.execute(self._sql("SELECT token::text FROM {outbox_batch} WHERE seq = %s"), (seq,)).fetchone()
+        query = self._sql("SELECT token::text FROM {outbox_batch} WHERE seq = %s AND {fence}")
+        row = connection.execute(query, (seq,)).fetchone()
         return row[0] if row else None
 
     def ours(self, connection: Connection, labels: Iterable[str]) -> set[str]:
@@ -483,7 +488,7 @@ class Store:
             self._sql("""
             SELECT {batch}, s.stream, s.lanes, s.events
             FROM {outbox_stream} s JOIN {outbox_batch} b USING (seq)
-            WHERE s.stream = %s AND s.seq > %s ORDER BY s.seq LIMIT %s
+            WHERE s.stream = %s AND s.seq > %s AND {fence} ORDER BY s.seq LIMIT %s
             """),
             (stream, seq, limit),
         ).fetchall()
@@ -504,7 +509,7 @@ class Store:
                  LATERAL (SELECT seq, lanes FROM {outbox_stream} s WHERE s.stream = streams.stream
                           ORDER BY seq DESC LIMIT 1) head
                  JOIN {outbox_batch} b ON b.seq = head.seq
-            WHERE streams.stream IS NOT NULL
+            WHERE streams.stream IS NOT NULL AND {fence}
             """)
         ).fetchall()
         return [StreamHead(*row) for row in rows]
@@ -513,7 +518,9 @@ class Store:
 
     def groups(self, connection: Connection) -> list[Group]:
         """Every declared group of every stream. Reads the whole table: a few rows a stream."""
-        rows = connection.execute(self._sql("SELECT stream, name, acked FROM {outbox_group} ORDER BY stream, name"))
+        rows = connection.execute(
+            self._sql("SELECT stream, name, acked FROM {outbox_group} WHERE {fence} ORDER BY stream, name")
+        )
         return [Group(*row) for row in rows]
 
     def progress(self, connection: Connection) -> list[GroupProgress]:
@@ -528,20 +535,19 @@ class Store:
         )
         return [GroupProgress(*row) for row in rows]
 
-    def see_groups(self, connection: Connection, groups: Sequence[Group], timeline: int | None = None) -> None:
+    def see_groups(self, connection: Connection, groups: Sequence[Group]) -> None:
         """Declare groups that are new, and write down how far they are; `acked` never goes back. A group that stands
-        still is written once a minute. Nothing is, where the server is not on `timeline` (see `seal`). Locks rows in order
-        of the key; uses outbox_group_pkey."""
+        still is written once a minute. Locks rows in order of the key; uses outbox_group_pkey."""
         ordered = sorted(groups, key=lambda group: (group.stream, group.name))
         connection.execute(
             self._sql("""
             INSERT INTO {outbox_group} AS g (stream, name, acked)
-            SELECT * FROM unnest(%s::text[], %s::text[], %s::bigint[]) WHERE {there}
+            SELECT * FROM unnest(%s::text[], %s::text[], %s::bigint[]) WHERE {fence}
             ON CONFLICT (stream, name) DO UPDATE
             SET acked = greatest(g.acked, excluded.acked), seen_at = clock_timestamp(),
                 acked_at = CASE WHEN excluded.acked > g.acked THEN clock_timestamp() ELSE g.acked_at END
             WHERE excluded.acked > g.acked OR g.seen_at < clock_timestamp() - interval '1 minute'
-            """, timeline),
+            """),
             ([g.stream for g in ordered], [g.name for g in ordered], [g.acked for g in ordered]),
         )  # fmt: skip
 
@@ -809,7 +815,7 @@ class Store:
             found = look(seq)
             return found is not None and (found[0] or found[1])
 
-        newest = self.newest(connection)
+        newest = self._newest_valid(connection)
         if newest is None or not has_it(newest.seq):
             return False, None
         numbers = range(self.oldest_seq(connection) or newest.seq, newest.seq + 1)
@@ -869,7 +875,7 @@ class Store:
     def unsealed(self, connection: Connection, limit: int) -> dict[str, tuple[int, float]]:
         """By topic: how many committed events are not sealed yet (counted up to `limit` in all), and the age of the oldest
         in seconds. Walks outbox_xid from the newest batch's snapshot on."""
-        newest = self.newest(connection)
+        newest = self._newest_valid(connection)
         rest = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
         rows = connection.execute(
             self._sql("""
@@ -975,7 +981,8 @@ class Store:
     def batch_up_to(self, connection: Connection, seq: int) -> Batch | None:
         """The newest batch up to `seq`. Walks outbox_batch_pkey backwards."""
         row = connection.execute(
-            self._sql("SELECT {batch} FROM {outbox_batch} b WHERE b.seq <= %s ORDER BY b.seq DESC LIMIT 1"), (seq,)
+            self._sql("SELECT {batch} FROM {outbox_batch} b WHERE b.seq <= %s AND {fence} ORDER BY b.seq DESC LIMIT 1"),
+            (seq,),
         ).fetchone()
         return Batch(*row) if row else None
 
@@ -991,6 +998,7 @@ class Store:
                 AND NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)
             ) AND (SELECT created_at < clock_timestamp() - make_interval(secs => %(keep)s)
                    FROM {child} ORDER BY position DESC LIMIT 1)
+            WHERE {fence}
         """)
         parameters = {"snap": settled.snap, "keep": keep_seconds}
 
@@ -998,7 +1006,7 @@ class Store:
             if found.high > full:
                 return False
             child = sql.Identifier(found.schema, found.name)
-            row = connection.execute(query.format(child=child), parameters).fetchone()
+            row = connection.execute(query.format(child=child, **self._names), parameters).fetchone()
             return bool(row and row[0])  # NULL: it is empty, and may yet be written to
 
         return self._partitions.drop_oldest(connection, is_settled)
@@ -1011,12 +1019,12 @@ class Store:
             return 0
         deleted = connection.execute(
             sql.SQL("""
-            DELETE FROM {default} WHERE position = ANY (ARRAY(
+            DELETE FROM {default} WHERE {fence} AND position = ANY (ARRAY(
                 SELECT position FROM {default}
                 WHERE pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND (NOT %(open)s OR position <= %(after)s)
                   AND created_at < clock_timestamp() - make_interval(secs => %(keep)s)
                 ORDER BY position LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-            """).format(default=default),
+            """).format(default=default, **self._names),
             {
                 "snap": settled.snap, "open": settled.open, "after": settled.after, "keep": keep_seconds, "limit": limit
             },
@@ -1030,7 +1038,8 @@ class Store:
             row = connection.execute(
                 self._sql("""
                 WITH oldest AS (
-                    SELECT seq, sealed_at FROM {outbox_batch} WHERE seq < %(before)s ORDER BY seq LIMIT %(limit)s
+                    SELECT seq, sealed_at FROM {outbox_batch} WHERE seq < %(before)s AND {fence}
+                    ORDER BY seq LIMIT %(limit)s
                 ), young AS (
                     SELECT min(seq) AS seq FROM oldest
                     WHERE sealed_at >= clock_timestamp() - make_interval(secs => %(keep)s)
@@ -1046,52 +1055,6 @@ class Store:
             if row[0]:
                 connection.execute(self._sql("DELETE FROM {outbox_stream} WHERE seq <= %s"), (row[1],))
         return int(row[0])
-
-    # --- another cluster ---
-
-    def is_foreign(self, connection: Connection) -> bool:
-        """Whether the tables come from another cluster (a dump restored, a logical copy): they name transactions that this
-        cluster has not had yet. Uses outbox_xid and outbox_batch_pkey."""
-        row = connection.execute(
-            self._sql("""
-            SELECT EXISTS (SELECT FROM {outbox} WHERE xid >= pg_snapshot_xmax(pg_current_snapshot()))
-                OR coalesce((SELECT pg_snapshot_xmax(snap) > pg_snapshot_xmax(pg_current_snapshot())
-                             FROM {outbox_batch} ORDER BY seq DESC LIMIT 1), false)
-            """)
-        ).fetchone()
-        assert row is not None
-        return bool(row[0])
-
-    def rebase(self, connection: Connection) -> int:
-        """Make tables of another cluster this one's own; return how many events will be published again, or for the first
-        time. 0: another relay has done it.
-
-        Transaction ids of the other cluster say nothing here, so the sealed batches, which are made of them, go; rows of
-        ids that are still to come get this transaction's. What is published already is recognised by consumers. A new
-        epoch keeps a relay of the other cluster off. Locks out other relays, not writers.
-        """
-        timeline = self.timeline(connection)
-        with connection.transaction():
-            # The others do not wait for a relay that is frozen here.
-            connection.execute("SET LOCAL idle_in_transaction_session_timeout = '2s'")
-            connection.execute(self._sql("LOCK TABLE {outbox_batch} IN ACCESS EXCLUSIVE MODE"))
-            if not self.is_foreign(connection):
-                return 0
-            connection.execute(
-                self._sql("""
-                UPDATE {outbox} SET xid = pg_current_xact_id() WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())
-                """)
-            )
-            connection.execute(self._sql("DELETE FROM {outbox_stream}"))
-            connection.execute(self._sql("DELETE FROM {outbox_batch}"))
-            connection.execute(self._sql("UPDATE {outbox_group} SET acked = 0"))
-            connection.execute(
-                self._sql("INSERT INTO {outbox_epoch} (epoch, timeline) SELECT max(epoch) + 1, %s FROM {outbox_epoch}"),
-                (timeline,),
-            )
-            row = connection.execute(self._sql("SELECT count(*) FROM {outbox}")).fetchone()
-            assert row is not None
-            return int(row[0])
 
     # --- partitions ---
 

@@ -188,7 +188,7 @@ class Streams(dict[str, Stream]):
             self._observe(Trimmed(name, state.trimmed))
         return state
 
-    def inspect(self, connection: Connection, name: str, epoch: int, timeline: int | None) -> int:
+    def inspect(self, connection: Connection, name: str, epoch: int) -> int:
         """Look how far the groups of a stream are, write it down, and trim what all of them have acknowledged.
 
         Batches of another epoch than `epoch`, or of another outbox, may be others of the same number: of them nothing is
@@ -221,7 +221,7 @@ class Streams(dict[str, Stream]):
         if time.monotonic() >= stream.written_until or any(
             group.acked > stream.acked.get(group.name, -1) for group in seen
         ):
-            self._store.see_groups(connection, seen, timeline)
+            self._store.see_groups(connection, seen)
             stream.written_until = time.monotonic() + _SEEN_SECONDS
         if lagging := _lagging(state):  # which is no matter, while the outbox has all that they keep in the stream
             oldest = self._store.oldest_seq(connection) or 0

@@ -114,6 +114,12 @@ def metadata(schema: str = "public") -> MetaData:
         Column("done", Boolean, nullable=False, doc="whether the window ends with it"),
         Column("events", Integer, nullable=False, doc="how many there are in it"),
         Column("sealed_at", time, nullable=False, server_default=now, doc="when"),
+        Column(
+            "sealed_by",
+            _Named("xid8"),
+            doc="the sealing transaction, which differs from the row's `xmin` after a move to another cluster; "
+            "NULL: sealed by a relay that predates `outbox_0007`",
+        ),
         info={
             "doc": "The sealed batches. One is the rows visible in `snap`, not visible in `prev`, at positions after "
             "`after` up to `last`: the same rows in the same order whenever it is read."
@@ -135,6 +141,13 @@ def metadata(schema: str = "public") -> MetaData:
         Column("epoch", Integer, primary_key=True, autoincrement=False, doc="its number"),
         Column("opened_at", time, nullable=False, server_default=now, doc="when it began"),
         Column("timeline", Integer, doc="PostgreSQL's timeline that it began on; NULL: the server does not say it"),
+        Column(
+            "adopted",
+            Boolean,
+            nullable=False,
+            server_default=text("false"),
+            doc="whether it began with the adoption of a moved outbox, which restarts batch numbers",
+        ),
         info={
             "doc": "The epochs: a new one begins when the database may have gone back (failover, point-in-time restore)."
         },

@@ -14,6 +14,7 @@ from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, parted, warning
 from outbox.envelope import is_queue
+from outbox.moves import NOT_ADOPTED
 from outbox.operations import GroupStatus, Overview, StreamStatus, overview
 from outbox.settings import RelaySettings
 from outbox.words import lasting
@@ -118,6 +119,8 @@ def _of_the_relay(found: Overview) -> Iterator[Finding]:
         )  # fmt: skip
     if status.stale:
         yield error("stale-relay", *parted(status.stale))
+    elif status.moved:
+        yield error("relay-missing", *parted(NOT_ADOPTED))
     elif status.relays == 0 and not status.redis_error:  # without Redis, or refused by it, relays come and go
         yield error("relay-missing", "no relay is connected", "Start one: outbox relay")
     for stream in status.streams:

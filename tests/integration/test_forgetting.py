@@ -96,6 +96,7 @@ def age(bench: Bench, days: float) -> None:
     }.items():  # fmt: skip
         for column in columns:
             bench.db.execute(f"UPDATE public.{table} SET {column} = {column} - interval '{days} days'")  # noqa: S608 - ours
+    bench.db.execute("UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id()")  # or it counts as a move
 
 
 def remembered(bench: Bench) -> int:

@@ -76,7 +76,9 @@ def test_status_tells_the_truth_about_a_group(bench: Bench) -> None:
     transport.ack(GROUP, read[:12])
     look(bench)
     bench.write(4)
-    bench.db.execute("UPDATE public.outbox_batch SET sealed_at = sealed_at - make_interval(hours => (5 - seq)::int)")
+    bench.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - make_interval(hours => (5 - seq)::int)"
+    )
     found = status(bench.settings())
     assert found.unsealed[TOPIC][0] == 4
     (stream,) = found.streams

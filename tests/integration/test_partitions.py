@@ -63,7 +63,9 @@ def relay(bench: Bench, rounds: int = 2, **options: object) -> None:
 
 def age(bench: Bench) -> None:
     bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '30 days'")
-    bench.db.execute("UPDATE public.outbox_batch SET sealed_at = sealed_at - interval '30 days'")
+    bench.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '30 days'"
+    )
 
 
 def consume(bench: Bench, rounds: int = 2) -> None:

@@ -23,7 +23,7 @@ import psycopg
 import pytest
 import redis
 
-from outbox import operations, record
+from outbox import moves, operations, record
 from outbox import relay as relays
 from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer
@@ -900,24 +900,6 @@ def test_plans_of_a_relay_use_indexes(bench: Bench) -> None:
     assert relay._connect().execute("SHOW enable_seqscan").fetchone() == ("off",)
 
 
-def test_the_timeline_is_looked_at_when_that_is_due(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    relay = bench.relay(check_seconds=60)
-    relay.run_once()
-    loads: list[int] = []
-    load = relay._streams.load
-    monkeypatch.setattr(relay._streams, "load", lambda connection: loads.append(relay._epoch) or load(connection))
-
-    def after_a_round(due: bool) -> list[int]:
-        relay._check_due = 0 if due else relay._check_due
-        relay.run_once()
-        return loads
-
-    assert [after_a_round(due) for due in (False, True)] == [[], []]
-    monkeypatch.setattr(Store, "timeline", staticmethod(lambda _: 7))
-    assert after_a_round(due=False) == []
-    assert after_a_round(due=True) == [2], "a new epoch"
-
-
 def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(bench: Bench) -> None:
     first = bench.relay()
     bench.write()
@@ -1061,16 +1043,16 @@ def test_relays_do_not_wait_for_one_that_freezes_while_it_adopts_an_outbox(
 ) -> None:
     """It has locked them out. PostgreSQL ends its session, and when it goes on, it begins anew."""
 
-    def freeze(_store: Store, connection: Connection) -> bool:
+    def freeze(connection: Connection, _schema: str) -> bool:
         here = "SELECT FROM pg_stat_activity WHERE pid = %s"
         assert bench.db.execute(here, (connection.info.backend_pid,)).fetchall()
         eventually(lambda: not bench.db.execute(here, (connection.info.backend_pid,)).fetchall())
         return bool(connection.execute("SELECT true").fetchone())
 
     with monkeypatch.context() as patch, psycopg.connect(bench.database_url, autocommit=True) as connection:
-        patch.setattr(Store, "is_foreign", freeze)
+        patch.setattr(moves, "locate", freeze)
         with pytest.raises(psycopg.Error) as ended:
-            Store().rebase(connection)
+            moves.adopt(connection, "public", None)
     assert relays._worth_retrying(ended.value)
     bench.write(3)
     assert drain(bench.relay()).published == 3

@@ -44,7 +44,9 @@ def fill(bench: Bench, events: int, *, old: bool = True) -> None:
 def age(bench: Bench) -> None:
     """As if everything had been there for a day."""
     bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '1 day'")
-    bench.db.execute("UPDATE public.outbox_batch SET sealed_at = sealed_at - interval '1 day'")
+    bench.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '1 day'"
+    )
 
 
 def acknowledge(bench: Bench, count: int = 100_000) -> int:
@@ -261,7 +263,7 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
         snap = bench.one("SELECT pg_current_snapshot()::text")
         store, settled = Store(), Window(snap, snap, 0, False)
         batch = Batch(1, "", 1, BEGINNING, snap, 0, 999_999, True, 1_000_000)  # sealed, and in no stream
-        store.seal(bench.db, batch, [], store.timeline(bench.db))
+        store.seal(bench.db, batch, [])
         relay = bench.relay(partition_rows=250_000)
         threads = [threading.Thread(target=relay.run)]
         stack.callback(lambda: [thread.join(30) for thread in threads])

@@ -324,21 +324,6 @@ def test_a_group_that_stands_still_is_seen_once_a_minute(bench: Bench) -> None:
         assert db.execute(seen).fetchall() == [(True, False)]
 
 
-def test_an_outbox_from_another_cluster_is_adopted_once(bench: Bench) -> None:
-    """Its transactions are still to come here: each of the next ones has an event."""
-    store, db = Store(), bench.db
-    bench.write(200)
-    bench.relay().run_once()
-    db.execute("""
-        UPDATE public.outbox SET xid = (pg_snapshot_xmax(pg_current_snapshot())::text::bigint + position)::text::xid8
-    """)
-    assert store.is_foreign(db)
-    assert [store.rebase(db), store.rebase(db)] == [200, 0]
-    assert (store.is_foreign(db), store.epoch(db), store.newest(db)) == (False, 2, None)
-    adopted = bench.one("SELECT mode() WITHIN GROUP (ORDER BY xid) FROM public.outbox")
-    assert bench.one("SELECT count(*) FROM public.outbox WHERE xid > %s::xid8", str(adopted)) == 0
-
-
 def test_a_strangers_batch_may_have_any_number(bench: Bench) -> None:
     bench.write()
     bench.relay().run_once()

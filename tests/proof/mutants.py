@@ -51,7 +51,8 @@ EQUIVALENT = HERE / "equivalent.txt"
 #: What decides, the most important first.
 MODULES = [
     *(f"outbox/transport/{name}.lua" for name in ("publish", "marker")),
-    "outbox/relay.py", "outbox/store.py", "consumer/ledger.py", "consumer/process.py", "consumer/work.py", "consumer/claims.py",
+    "outbox/relay.py", "outbox/store.py", "outbox/moves.py",
+    "consumer/ledger.py", "consumer/process.py", "consumer/work.py", "consumer/claims.py",
     *(f"outbox/transport/{name}.lua" for name in (
         "inspect", "hold", "forget", "find", "queue", "queue_publish", "queue_claim", "queue_settle", "queue_hold", "queue_group",
         "queue_inspect",

@@ -20,7 +20,7 @@ FLOORS: dict[str, list[set[str]]] = {
         {"envelope", "address"},
         {"settings", "telemetry", "retry", "logs", "otel", "health"},
         {"monitor"},
-        {"tables", "schema", "partitions", "transport"},
+        {"tables", "schema", "partitions", "moves", "transport"},
         {"store", "transaction", "roles"},
         {"writer", "migrate", "jobs", "retention", "streams"},
         {"relay", "replay"},

@@ -274,7 +274,7 @@ class World:
         for column in (
             "payments SET paid_at = paid_at",
             "outbox SET created_at = created_at",
-            "outbox_batch SET sealed_at = sealed_at",
+            "outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at",
         ):
             self.db.execute(f"UPDATE public.{column} - interval '1 day'")
 

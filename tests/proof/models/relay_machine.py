@@ -280,7 +280,9 @@ class RelayMachine(Mixed):
     def an_hour_passes(self, positions: int) -> None:
         """In which so many positions were used by transactions that rolled back."""
         self.db.execute("UPDATE outbox SET created_at = created_at - interval '1 hour'")
-        self.db.execute("UPDATE outbox_batch SET sealed_at = sealed_at - interval '1 hour'")
+        self.db.execute(
+            "UPDATE outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '1 hour'"
+        )
         self.db.execute(
             "SELECT setval(pg_get_serial_sequence('outbox', 'position'), nextval(pg_get_serial_sequence('outbox', 'position')) + %s)",
             (positions,),
