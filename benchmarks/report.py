@@ -100,7 +100,10 @@ def _side(name: str, names: list[str], rounds: list[dict[str, Turn]]) -> dict[st
     details = [turn.details for turn, _ in measured]
     for key in dict.fromkeys(key for found in details for key in found):
         values = [each[key] for each in details if key in each]
-        side[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
+        if key.startswith("total_"):  # a median would hide a deadlock that occurs in only one round
+            side[key] = sum(values)
+        else:
+            side[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
     return side
 
 
@@ -215,7 +218,8 @@ def first(results: dict[str, Any]) -> Iterator[str]:
     for words, suite, what, by_hand in _FIRST:
         sides = {side["what"]: side for side in results["suites"][suite]["sides"]}
         ours, other = (sides[name]["events_per_second"] for name in (what, by_hand))
-        low, *_, high = ratios = sorted(map(truediv, ours["rounds"], other["rounds"]))
+        ratios = sorted(map(truediv, ours["rounds"], other["rounds"]))
+        low, high = ratios[0], ratios[-1]
         said = f"{other['median']:,} ({by_hand.removeprefix('by hand: ')})"
         yield f"| {words} | {ours['median']:,} | {said} | {statistics.median(ratios):.1f} ({low:.1f} to {high:.1f}) |"
     paced = {side["what"].removeprefix("commit to effect: "): side for side in results["suites"]["latency"]["sides"]}

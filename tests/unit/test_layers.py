@@ -16,10 +16,11 @@ ROOT = Path(__file__).parents[2]
 FLOORS: dict[str, list[set[str]]] = {
     "outbox": [
         {"errors", "redaction", "words"},
+        {"pydantic_json"},
         {"envelope", "address"},
         {"settings", "telemetry", "retry", "logs", "otel", "health"},
         {"monitor"},
-        {"tables", "schema", "partitions", "transport"},
+        {"tables", "schema", "partitions", "moves", "transport"},
         {"store", "transaction", "roles"},
         {"writer", "migrate", "jobs", "retention", "streams"},
         {"relay", "replay"},
@@ -30,6 +31,7 @@ FLOORS: dict[str, list[set[str]]] = {
         {"cli"},
     ],
     "consumer": [
+        {"pydantic_reader"},
         {"settings", "tables", "session_config", "payloads", "roles", "forwarding", "repeats"},
         {"ledger", "handlers"},
         {"processing", "notes"},
@@ -47,7 +49,7 @@ ALONE = {"outbox.embedded"}
 #: What consumer may use of outbox: the published language.
 LANGUAGE = {
     "errors", "redaction", "words", "envelope", "settings", "telemetry", "logs", "otel", "retry", "health", "monitor", "transport",
-    "schema", "partitions", "transaction", "roles",
+    "schema", "partitions", "transaction", "roles", "pydantic_json",
 }  # fmt: skip
 #: Named exceptions: module, and what it may import besides.
 EXCEPTIONS = {
