@@ -67,8 +67,7 @@ class Guard:
         raw.row_factory, raw.cursor_factory = self._factories
         self.refuse_unfinished_command(error)
         status = raw.pgconn.transaction_status
-        if not (raw.closed or self._rolled_back or status == TransactionStatus.INERROR):
-            self.escaped = status == TransactionStatus.IDLE or Ledger.tag(raw) != self._tag
+        self._detect_escape()
         if error is not None:
             return
         if raw.broken:
@@ -77,6 +76,11 @@ class Guard:
             raise HandlerMisuse(ENDED)
         if self._rolled_back or status == TransactionStatus.INERROR:
             raise HandlerMisuse(ROLLED_BACK if self._rolled_back else ABORTED)
+
+    def _detect_escape(self) -> None:
+        raw, status = self._raw, self._raw.pgconn.transaction_status
+        if not (raw.closed or self._rolled_back or status == TransactionStatus.INERROR):
+            self.escaped = status == TransactionStatus.IDLE or Ledger.tag(raw) != self._tag
 
     def _rollback(self) -> None:
         self._rolled_back = True
@@ -109,6 +113,8 @@ class Guard:
         guard = cls._active.get(cursor.connection)
         if guard is None:
             return False
+        if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
+            guard._detect_escape()
         text = query.as_string(cursor) if isinstance(query, sql.Composable) else query
         if found := _ENDS_TRANSACTION.match(text.decode(errors="replace") if isinstance(text, bytes) else str(text)):
             raise HandlerMisuse(

@@ -243,7 +243,8 @@ def _timeout(limit: _Limit) -> HandlerTimeout:
 def _cancel_statement(raw: psycopg.Connection[Any]) -> None:
     """Have PostgreSQL cancel the handler's statement; nothing of ours runs on the connection meanwhile."""
     try:
-        if raw.info.transaction_status == TransactionStatus.ACTIVE:
+        # A Rehearsal may use another driver.
+        if isinstance(raw, psycopg.Connection) and raw.info.transaction_status == TransactionStatus.ACTIVE:
             raw.cancel_safe(timeout=_CANCEL_SECONDS)
     except psycopg.Error:
         pass  # the connection is lost: then the statement ends by that

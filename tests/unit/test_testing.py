@@ -456,6 +456,7 @@ def test_an_async_handler_gets_the_stand_in_as_it_is(wallet: Consumer) -> None:
     assert seen == ["fake"]
 
 
+@pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_time_out_is_a_failure_here_too(wallet: Consumer) -> None:
     @wallet.on("credited", timeout_seconds=0.01)
     def credit(event: Any, session: Any) -> None:
