@@ -113,8 +113,8 @@ def run_guarded(bench: Bench) -> None:
         db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
         db.execute("VACUUM ANALYZE wallet")
         sides = {
-            "by-hand": some // 10, "by-hand-raw": some // 10, "by-hand-pages": some,
-            "session": some, "left": some, "raw": some, "batch": 5 * some,
+            "by-hand": some // 10, "by-hand-raw": some // 10, "by-hand-pages": some // 2,
+            "session": some // 2, "left": some // 2, "raw": some // 2, "batch": 5 * some,
         }  # fmt: skip
         for stream, count in sides.items():
             _fill(client, stream, count)
@@ -122,7 +122,7 @@ def run_guarded(bench: Bench) -> None:
             (_by_hand if stream.startswith("by-hand") else _worker)(bench, stream, sides[stream])
         done = sum(sides.values())
         assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * done, "money was lost or made"
-        batches = next(turn for turn in bench.turns if "a batch" in turn.what)
+        batches = next(turn for turn in bench.turns if "per batch" in turn.what)
         batches.details["ledger_bytes"] = round(size(db, "processed_messages") / done)
 
 
@@ -259,9 +259,9 @@ def _by_hand(bench: Bench, topic: str, events: int) -> None:
             client.xack(stream, group, *(receipt for receipt, _ in entries))
 
         what, role, handle = {
-            "by-hand": ("by hand: one transaction and one XACK a message, same handler", "baseline", with_session),
+            "by-hand": ("by hand: one transaction and one XACK per event, same handler", "baseline", with_session),
             "by-hand-raw": ("by hand: the same with psycopg", "peer", with_psycopg),
-            "by-hand-pages": ("by hand: psycopg, 500 messages a transaction", "peer", page),
+            "by-hand-pages": ("by hand: psycopg, 500 events per transaction", "peer", page),
         }[topic]
 
         def handled(count: int) -> int:
@@ -280,7 +280,7 @@ def _by_hand(bench: Bench, topic: str, events: int) -> None:
 def _worker(bench: Bench, topic: str, events: int) -> None:
     consumer = Consumer(topic, topics=[topic])
     if topic == "batch":
-        what = "worker, batch handler (one statement a batch)"
+        what = "worker, batch handler (one statement per batch)"
         consumer.on_batch("payment.received", raw=True)(credit_many)
     elif topic == "left":
         what = "worker, plain handler that returns its statement"

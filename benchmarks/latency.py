@@ -27,7 +27,7 @@ from outbox import Event, record, schema
 
 #: What the suite needs of PostgreSQL besides.
 POSTGRES_SETTINGS = {"track_commit_timestamp": "on"}
-#: Events a second, and by how many writers: each has one transaction at a time.
+#: Events per second, and by how many writers: each has one transaction at a time.
 _RATES = {10: 1, 100: 4, 1000: 16}
 _SECONDS, _IDLE_SECONDS = 10.0, 10.0
 _ACCOUNTS = 1000
@@ -61,10 +61,10 @@ def run(bench: Bench) -> None:
             before = _transactions(db)
             time.sleep(_IDLE_SECONDS)
             turn.events = _transactions(db) - before
-            turn.details["valkey_commands_a_second"] = round((_commands(bench) - commands) / _IDLE_SECONDS)
+            turn.details["valkey_commands_per_second"] = round((_commands(bench) - commands) / _IDLE_SECONDS)
         for rate in _RATES:
             last = value(db, "SELECT coalesce(max(position), 0) FROM outbox")
-            with bench.turn(f"commit to effect: {rate:,} events a second") as turn, _shares(turn, relay, consumer):
+            with bench.turn(f"commit to effect: {rate:,} events per second") as turn, _shares(turn, relay, consumer):
                 turn.events = _pay(bench, rate, _SECONDS)
                 _all_applied(db)
             waited = [ms for (ms,) in db.execute(_WAITED, (last,))]

@@ -59,7 +59,7 @@ class Turn:
 
     @property
     def rate(self) -> float:
-        """Events a second."""
+        """Events per second."""
         return self.events / self.seconds if self.events and self.seconds else 0.0
 
     def add(self, other: Turn) -> None:

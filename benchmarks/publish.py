@@ -35,7 +35,7 @@ def main() -> None:
 
 
 def draw(sides: list[dict[str, Any]], path: Path) -> None:
-    """A suite as bars: events a second, or, where they were paced, milliseconds; with the lowest and the highest round."""
+    """A suite as bars: events per second, or, where they were paced, milliseconds; with the lowest and the highest round."""
     groups: dict[str, list[dict[str, Any]]] = {}
     for side in sides:
         if "events_per_second" in side:
@@ -68,7 +68,7 @@ def draw(sides: list[dict[str, Any]], path: Path) -> None:
         axes.invert_yaxis()
         axes.set_xlim(0, 1.12 * max(rate["max"] for rate in rates))
         axes.set_title(
-            f"{group}{': ' * bool(group)}{'ms, median to 99 of 100' if paced else 'a second'}",
+            f"{group}{': ' * bool(group)}{'ms, p50 to p99' if paced else 'per second'}",
             loc="left",
             fontsize=9,
             color=_TEXT,

@@ -141,7 +141,7 @@ def table(sides: Sequence[dict[str, Any]]) -> list[list[str]]:
     details = [key for side in sides for key in side if key not in _KNOWN]
     columns: dict[str, list[str]] = {
         "": [side["what"] for side in sides],
-        "a second": [_spread(side.get("events_per_second")) or "-" for side in sides],
+        "per second": [_spread(side.get("events_per_second")) or "-" for side in sides],
         "ratio": [_spread(side.get("ratio")) for side in sides],
         **{heading: [_figure(key, side.get(key)) for side in sides] for key, (heading, _) in _FIGURES.items()},
         **{_heading(key): [_figure(key, side.get(key)) for side in sides] for key in dict.fromkeys(details)},
@@ -190,31 +190,31 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
     yield from (f"| {' | '.join(line)} |" for line in lines)
     rounds = "1 round" if found["rounds"] == 1 else f"{found['rounds']} rounds"
     events = [side["events"] for side in found["sides"] if side["events"]]
-    yield f"\n{rounds}, in which a side had {min(events):,} to {max(events):,} events, {found['date'][:10]}."
+    yield f"\n{rounds} of {min(events):,} to {max(events):,} events per row, measured on {found['date'][:10]}."
 
 
 #: What most people ask first: words, the suite, its side, and what one would write by hand.
 _FIRST = (
     ("relay", "relay", "outbox relay", "SKIP LOCKED + UPDATE, pipelined XADD"),
     (
-        "one consumer process, handlers with a Session", "consumer", "worker, plain handler (SQLAlchemy Session)",
-        "by hand: one transaction and one XACK a message, same handler",
+        "consumer, Session handler", "consumer", "worker, plain handler (SQLAlchemy Session)",
+        "by hand: one transaction and one XACK per event, same handler",
     ),
-    ("the same, psycopg", "consumer", "worker, plain handler (psycopg connection)", "by hand: the same with psycopg"),
+    ("consumer, psycopg handler", "consumer", "worker, plain handler (psycopg connection)", "by hand: the same with psycopg"),
     (
-        "the same, Session, returning their statement", "consumer", "worker, plain handler that returns its statement",
-        "by hand: one transaction and one XACK a message, same handler",
+        "consumer, `Execute`", "consumer", "worker, plain handler that returns its statement",
+        "by hand: one transaction and one XACK per event, same handler",
     ),
     (
-        "the same, one statement for a whole batch", "consumer", "worker, batch handler (one statement a batch)",
-        "by hand: psycopg, 500 messages a transaction",
+        "consumer, `on_batch`", "consumer", "worker, batch handler (one statement per batch)",
+        "by hand: psycopg, 500 events per transaction",
     ),
 )  # fmt: skip
 
 
 def first(results: dict[str, Any]) -> Iterator[str]:
     """The few figures for who looks no further."""
-    yield "| | events a second | by hand | times (lowest and highest round) |\n|---|---|---|---|"
+    yield "| | events per second | by hand | ratio (range) |\n|---|---|---|---|"
     for words, suite, what, by_hand in _FIRST:
         sides = {side["what"]: side for side in results["suites"][suite]["sides"]}
         ours, other = (sides[name]["events_per_second"] for name in (what, by_hand))
@@ -224,10 +224,10 @@ def first(results: dict[str, Any]) -> Iterator[str]:
         yield f"| {words} | {ours['median']:,} | {said} | {statistics.median(ratios):.1f} ({low:.1f} to {high:.1f}) |"
     paced = {side["what"].removeprefix("commit to effect: "): side for side in results["suites"]["latency"]["sides"]}
     said = (
-        f"at {rate} {paced[rate]['p50_ms']:g} ms (median) and {paced[rate]['p99_ms']:g} ms (99 of 100)"
-        for rate in ("100 events a second", "1,000 events a second")
+        f"at {rate} {paced[rate]['p50_ms']:g} ms (median) and {paced[rate]['p99_ms']:g} ms (p99)"
+        for rate in ("100 events per second", "1,000 events per second")
     )
-    yield f"\nFrom a COMMIT to its effect: {', '.join(said)}."
+    yield f"\nLatency from commit to effect: {', '.join(said)}."
 
 
 def setting(results: dict[str, Any]) -> Iterator[str]:

@@ -112,7 +112,7 @@ def test_every_event_is_timed_from_its_commit_to_its_effect(
     bench = Bench(own_postgres(settings=latency.POSTGRES_SETTINGS).url, own_valkey().url)
     latency.run(bench)
     idle, *paced = bench.turns
-    assert idle.details["valkey_commands_a_second"] > 0
+    assert idle.details["valkey_commands_per_second"] > 0
     assert [turn.events > 0 for turn in paced] == [True] * 3
     for turn in paced:
         assert 0 < turn.details["p50_ms"] <= turn.details["p95_ms"] <= turn.details["p99_ms"]

@@ -62,7 +62,7 @@ def test_a_side_that_could_not_be_measured_says_why() -> None:
     absent = Turn("absent", "peer", note="cannot be installed")
     lines = table(summary([[Turn("ours", "", 1000, 1.0, wal_bytes=2000, details={"p99_ms": 2.5}), absent]]))
     assert lines == [
-        ["", "a second", "WAL", "p99", "note"],
+        ["", "per second", "WAL", "p99", "note"],
         ["ours", "1,000", "2 B", "2.5 ms", ""],
         ["absent", "-", "", "", "cannot be installed"],
     ]
