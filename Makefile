@@ -91,7 +91,7 @@ fuzz: $(READY)  ## a million broken inputs to everything that reads from outside
 crash-points: $(READY)  ## kill everything at each of its exchanges with PostgreSQL and Redis, one by one (minutes); ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
-sabotage: $(READY)  ## break the code in six ways, and see that soak, crash points and models complain (15 minutes)
+sabotage: $(READY)  ## break the code in seven ways, and see that soak, crash points and models complain (15 minutes)
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
 
 matrix: $(READY)  ## part of the tests, and a soak, with each version of PostgreSQL, Redis, Python and packages (20 minutes)

@@ -9,15 +9,16 @@ import hashlib
 import random
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from consumer.work import Item, Work
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Envelope
 from consumer.ledger import Entity, Ledger
+from consumer.processing.runner import Runner
+from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import relay as relays
@@ -41,13 +42,44 @@ def acknowledges_first() -> None:
     StreamTransport.read = at_once  # type: ignore[method-assign]
 
 
+def _disable_chained_claims() -> None:
+    """Route every event through `Ledger.claim` and `Ledger.lock_versions`, so that one patch covers all events."""
+    Transactions._opening = lambda *_: []  # type: ignore[method-assign]
+
+
+def _misread_versions(change: Callable[[int], int | None]) -> None:
+    _disable_chained_claims()
+    lock_versions = Ledger.lock_versions
+
+    def misread(*arguments: Any) -> dict[Entity, int | None]:
+        return {entity: version and change(version) for entity, version in lock_versions(*arguments).items()}
+
+    Ledger.lock_versions = misread  # type: ignore[method-assign,assignment]
+
+
+def skips_barrier() -> None:
+    """Acknowledge asynchronous commits without flushing or checking them."""
+    Runner._confirm = lambda *_, **__: False  # type: ignore[method-assign]
+
+
+def skips_row_check() -> None:
+    """The barrier flushes, but does not notice commits that PostgreSQL has lost."""
+    confirm, barrier = Runner._confirm, Transactions.barrier
+    # The search for duplicates shares the query, and would drop events even without a crash.
+    Runner._confirm = lambda self, items, **_: confirm(self, items)  # type: ignore[method-assign]
+    Transactions.barrier = lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids)  # type: ignore[method-assign]
+
+
 def keeps_no_ledger() -> None:
     """The row of an event is never inserted."""
+    _disable_chained_claims()
+    skips_barrier()  # it would report the missing rows
     Ledger.claim = lambda _self, _connection, ids, *_: set(ids)  # type: ignore[method-assign,assignment]
 
 
 def forgets_duplicates() -> None:
     """The row of an event is inserted, and nobody looks whether it was there before."""
+    _disable_chained_claims()
     claim = Ledger.claim
 
     def all_of_them(self: Ledger, connection: Any, ids: Any, *patience: Any) -> Any:
@@ -59,7 +91,7 @@ def forgets_duplicates() -> None:
 
 def forgets_versions() -> None:
     """Applies whatever comes, in an order that many consumers might have: what stands first is not always processed first."""
-    Work._admitted = lambda *_: True  # type: ignore[method-assign]
+    _misread_versions(lambda _: None)
     read = StreamTransport.read
 
     def in_any_order(self: StreamTransport, *arguments: Any) -> Any:
@@ -72,14 +104,7 @@ def forgets_versions() -> None:
 
 def applies_versions_again() -> None:
     """A version is applied if it is as new as the one before it, not only if it is newer."""
-    admitted = Work._admitted
-
-    def loosely(self: Work, item: Item, entity: Entity, reached: Mapping[Entity, int]) -> bool:
-        assert item.event is not None
-        is_there = reached.get(entity, self._applied[entity]) == item.event.version
-        return is_there or admitted(self, item, entity, reached)
-
-    Work._admitted = loosely  # type: ignore[method-assign]
+    _misread_versions(lambda version: version - 1)
 
 
 def reads_then_writes(event: Envelope, session: Session) -> None:
@@ -174,6 +199,8 @@ RELAYS = {
 }
 CONSUMERS = {
     "acknowledges-first": acknowledges_first,
+    "skips-barrier": skips_barrier,
+    "skips-row-check": skips_row_check,
     "keeps-no-ledger": keeps_no_ledger,
     "forgets-duplicates": forgets_duplicates,
     "forgets-versions": forgets_versions,

@@ -594,16 +594,15 @@ def test_o_14_a_frozen_consumer_stops_no_other(site: Site, hung: bool) -> None:
 FREEZES = """
 from consumer.ledger import Ledger
 
-claim = Ledger.claim
+claim_one = Ledger.claim_one
 
-def frozen(ledger, connection, ids, *rest):
-    wanted = set(ids)
-    if wanted and os.environ.get("FREEZES"):
+def frozen(*arguments):
+    if os.environ.get("FREEZES"):
         del os.environ["FREEZES"]
         os.kill(os.getpid(), signal.SIGSTOP)
-    return claim(ledger, connection, wanted, *rest)
+    return claim_one(*arguments)
 
-Ledger.claim = frozen
+Ledger.claim_one = frozen
 """
 
 

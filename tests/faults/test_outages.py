@@ -20,7 +20,7 @@ import psycopg
 import pytest
 import redis
 
-from consumer.process import Outcome
+from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import InvalidEvent, SettingsError, doctor, operations, record

@@ -483,7 +483,7 @@ def test_a_handler_that_commits_is_found_out_through_a_pooler(bench: Bench, capl
         relay.run_once()
     with closing(Worker(hasty, consumer_settings(bench))) as worker:
         worker.run_once()
-        assert "ended the transaction with a statement of its own" in caplog.text
-        assert bench.effects() == Counter(ids), "those that had not run run alone"
+        assert "ended the transaction in SQL" in caplog.text
+        assert bench.effects() == Counter(ids)
         processed = "SELECT event_id::text FROM public.processed_messages WHERE consumer = 'hasty'"
         assert {row[0] for row in bench.db.execute(processed)} == set(ids)

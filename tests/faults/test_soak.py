@@ -9,7 +9,7 @@ import pytest
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
-from tests.faults.soak.run import KINDS, Soak
+from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.faults.soak.servers import Fault
 
 pytestmark = pytest.mark.long
@@ -42,6 +42,17 @@ def test_every_invariant_holds_on_a_cluster() -> None:
         assert [name for name in soak.faults() if not tally[name]] == [], "each fault came once at least"
 
 
+class BarrierCrashes(Sabotaged):
+    with_faults = (BEFORE_BARRIER,)
+
+
+@pytest.mark.xdist_group("soak")
+@pytest.mark.parametrize("pooled", [False, True])
+def test_commits_lost_before_a_barrier_run_again(pooled: bool) -> None:
+    with BarrierCrashes(pooled=pooled) as soak:
+        assert soak.run(3)[LOST_COMMITS] > 0
+
+
 def test_an_hour_has_everything_and_each_slice_can_be_repeated() -> None:
     hour = list(slices(options(["3600"]), seed=1))
     assert len(hour) == 12
@@ -64,6 +75,7 @@ LOSSES = ("flushes", "streams deleted")
     ("kind", "with_faults", "patience_seconds", "complaints"),
     [
         (BrokenConsumer, ("consumers killed",), 6, {"acknowledges-first": "events are in the ledger"}),
+        (BrokenConsumer, (BEFORE_BARRIER,), 6, {"skips-row-check": "events are in the ledger"}),
         (BrokenConsumer, LOSSES, 60, {"forgets-duplicates": "repeated: ", "applies-versions-again": "outdated: "}),
         (
             BrokenConsumer, ("consumers paused",), 60,

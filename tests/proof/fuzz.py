@@ -41,7 +41,7 @@ import consumer.cli
 import outbox.cli
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import Aside
-from consumer.process import Processor
+from consumer.processing import outcomes
 from consumer.settings import ConsumerSettings
 from consumer.shown import fields_shown, letter_line, letter_told, pairs_of, record
 from consumer.testing import envelope
@@ -97,18 +97,13 @@ readers.on("met", order=Order.NEXT)(meet)
 workers.job("send")(nothing)
 
 
-@cache
-def _processor(consumer: Consumer) -> Processor:
-    return Processor(consumer, sqlalchemy.create_engine("postgresql+psycopg://nowhere"))  # never connects
-
-
 def receive(stream: str, parts: Sequence[bytes]) -> None:
     """A consumer reads an entry: what comes of it can be written to PostgreSQL, whatever it is."""
     (delivery,) = streams._deliveries(stream, [(b"1-1", parts)])
-    item = _processor(workers if is_queue(stream) else readers)._decoded(delivery)
-    if item.letter:
-        _must_be_storable(item.letter.error)
-        assert sum(map(len, item.letter.parts())) <= sum(map(len, parts))
+    item = outcomes.decode(delivery, workers if is_queue(stream) else readers, outcomes.Limits())
+    if item.dead_letter:
+        _must_be_storable(item.dead_letter.error)
+        assert sum(map(len, item.dead_letter.parts())) <= sum(map(len, parts))
     if item.event:
         event = item.event
         for text in filter(None, (event.type, event.key, event.source)):

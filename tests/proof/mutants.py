@@ -12,7 +12,7 @@ statement when nothing was changed: those first that have found faults in the sa
 changed: what fails then says how far the score can be trusted.
 
 It works in a copy below ``build/mutants``, so one can go on editing; what has been tried is kept there, too, and not tried again.
-The order is random, the same for a seed, so that also a part is a fair sample. All of the 3,800 take hours. Each processor has a
+The order is random, the same for a seed, so that also a part is a fair sample. All of them take hours. Each processor has a
 process, with servers of its own.
 """
 
@@ -52,14 +52,17 @@ EQUIVALENT = HERE / "equivalent.txt"
 MODULES = [
     *(f"outbox/transport/{name}.lua" for name in ("publish", "marker")),
     "outbox/relay.py", "outbox/store.py", "outbox/moves.py",
-    "consumer/ledger.py", "consumer/process.py", "consumer/work.py", "consumer/claims.py",
+    "consumer/ledger.py", "consumer/claims.py",
+    *(f"consumer/processing/{name}.py" for name in (
+        "runner", "transactions", "bookkeeping", "planning", "outcomes", "processor", "pipeline",
+    )),
     *(f"outbox/transport/{name}.lua" for name in (
         "inspect", "hold", "forget", "find", "queue", "queue_publish", "queue_claim", "queue_settle", "queue_hold", "queue_group",
         "queue_inspect",
     )),
 ]  # fmt: skip
 #: The tests that are asked, on one of the servers that there are.
-TESTS = ["tests/unit", "tests/contract", "tests/integration"]
+TESTS = ["tests/unit", "tests/contract", "tests/integration", "tests/faults/test_barrier.py"]
 NOT_ASKED = (
     "not redis7 and not redis8 and not browser and not compose and not plugin and not embedded and not benchmarks"
 )

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
+from tests.faults.soak.run import BEFORE_BARRIER
 from tests.proof.evidence import record
 
 #: Whoever has not complained by then has not noticed.
@@ -44,6 +45,7 @@ SABOTAGES = {
     ),
     "keeps-no-ledger": Sabotage("an event's row in the ledger", BrokenConsumer, ["consumers paused"], "repeated: "),
     "acknowledges-first": Sabotage("acknowledging only after the commit", BrokenConsumer, ["consumers killed"], _LOST),
+    "skips-row-check": Sabotage("the barrier's check of the ledger rows", BrokenConsumer, [BEFORE_BARRIER], _LOST),
     "applies-versions-again": Sabotage("versions must be newer: `<=` for `<`", BrokenConsumer, ["consumers paused"], "outdated: "),
     "publishes-before-it-seals": Sabotage("sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs, and 0 stand-bys"),
     "publishes-anywhere": Sabotage("looking at a stream's marker", BrokenRelay, ["streams deleted unread"], _LOST),
@@ -93,7 +95,7 @@ def by(*program: str) -> Callable[[str], str]:
 
 PROOFS = {
     "soak": by_soak,
-    "crash points": by("tests.proof.crash_points", "handle", "publish", "--afresh", "--quick"),
+    "crash points": by("tests.proof.crash_points", "handle", "publish", "barrier", "--afresh", "--quick"),
     "models": by("tests.proof.models", "--as-found"),
 }
 

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from consumer import process
+from consumer.processing import outcomes
 from tests.faults.chaos import Bench
 from tests.proof import fuzz
 
@@ -16,7 +16,7 @@ def test_what_comes_from_outside_is_taken_or_refused() -> None:
 
 
 def test_what_goes_wrong_is_printed_as_a_line_for_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "UndecodableEntry", KeyError)
+    monkeypatch.setattr(outcomes, "UndecodableEntry", KeyError)
     (line,) = fuzz.try_all(fuzz.Input("entries", number) for number in range(100))
     assert "UndecodableEntry" in line
     with pytest.raises(fuzz.UndecodableEntry):

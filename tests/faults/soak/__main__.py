@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
-from tests.faults.soak.run import KINDS, BrokenOff, Soak
+from tests.faults.soak.run import KINDS, LOST_COMMITS, BrokenOff, Soak
 from tests.proof.evidence import record
 
 #: What a run has done, until it has done all.
@@ -142,7 +142,9 @@ def summary(done: Mapping[str, dict[str, Any]], noted: bool) -> int:
         print(f"\nviolated, to be repeated by {turn}\n{violations}")
     if noted:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        figures = {name: tally[name] for name in ("faults", "events", "entries that were published again")}
+        figures = {
+            name: tally[name] for name in ("faults", "events", "entries that were published again", LOST_COMMITS)
+        }
         record("soak", {"minutes": minutes, "sets of servers": len(done), **figures, "violations": len(violated)})
     if done and not violated:
         print("every invariant holds: nothing lost, nothing twice, no order inverted, nobody restarted by hand")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import psycopg
@@ -17,7 +19,16 @@ from tests.faults.proxy import Proxy, port_of, through
 from tests.faults.soak.handlers import TABLES
 from tests.faults.soak.servers import Fault, connection_faults
 from tests.faults.standby import base_backup, hold_back, promote
+from tests.faults.wal import BARRIER, crash, wal_writer_suspended
 from tests.waiting import eventually
+
+#: Longest wait for a barrier. The consumers may still be recovering from the previous fault.
+_BARRIER_SECONDS = 2.0
+#: Approximate: some WAL is unwritten, and an event was committed since this transaction began.
+_HAS_UNFLUSHED_COMMITS = """
+    SELECT pg_current_wal_insert_lsn() > pg_current_wal_lsn()
+       AND EXISTS (SELECT FROM public.processed_messages WHERE processed_at > now())
+"""
 
 
 class Database:
@@ -77,6 +88,27 @@ class Database:
             "PostgreSQL failovers, nothing lost": self._fail_over_in_step,
             "PostgreSQL failovers, some lost": self._fail_over_behind,
         }
+
+    def kill_before_barrier(self, resume_consumers: Callable[[], None]) -> int:
+        """Kill the server while the proxy holds a consumer's barrier. Return the number of commits lost."""
+        reached, released = threading.Event(), threading.Event()
+
+        def hold(_number: int) -> None:
+            with suppress(psycopg.Error):
+                if connection.execute(_HAS_UNFLUSHED_COMMITS).fetchone() == (True,):
+                    reached.set()
+                    released.wait()  # under the proxy's lock, so all other requests wait too
+
+        with closing(self.connect()) as connection, wal_writer_suspended(self.server):
+            connection.execute("BEGIN; LOCK public.accounts IN EXCLUSIVE MODE")  # a writer's commit would flush the WAL
+            connection.execute("SET LOCAL lock_timeout = '1s'")
+            self._proxy.cut_at(BARRIER, hold)
+            try:
+                resume_consumers()
+                return max(0, crash(self.server)) if reached.wait(_BARRIER_SECONDS) else 0
+            finally:
+                released.set()
+                self._proxy.cut_at(BARRIER, lambda _: None)
 
     def _kill(self) -> None:
         self.server.kill()

@@ -28,6 +28,9 @@ from tests.waiting import eventually
 WRITERS = 6
 #: How often rare faults come at most.
 RARELY = 2
+#: Tally keys: a fault, and the number of commits that it destroyed.
+BEFORE_BARRIER, LOST_COMMITS = "PostgreSQL killed before a barrier", "commits lost before a barrier"
+_BARRIER_ATTEMPTS = 10
 
 KINDS: dict[str, type[Servers]] = {"single": Single, "sentinel": Sentinels, "cluster": Clustered}
 
@@ -60,6 +63,7 @@ class Soak:
         self.ended = threading.Event()
         self.patience_seconds = 60.0
         self._random, self._log = random.Random(seed), log
+        self._lost_commits = 0
         self._died: list[str] = []
         with ExitStack() as stack:
             self.database = Database(self._random, KEYS, name=postgres, pooled=pooled)
@@ -108,6 +112,7 @@ class Soak:
             "relays paused": lambda: self._paused(self.relays),
             "consumers paused": lambda: self._paused(self.consumers),
             **self.database.faults(),
+            BEFORE_BARRIER: self._kill_before_barrier,
             **self.database.rare_faults(),
             **of_servers,
             "entries deleted unread": lambda: self._unread(of_servers["strangers' deletions"]),
@@ -130,6 +135,20 @@ class Soak:
         victim.send_signal(SIGSTOP)
         time.sleep(self._random.uniform(0.2, 2.5))
         victim.send_signal(SIGCONT)
+
+    def _kill_before_barrier(self) -> None:
+        """Repeat until a commit is lost: any synchronous commit just before the kill saves the whole group."""
+
+        def signal_consumers(number: int) -> None:
+            for process in self.consumers:
+                process.send_signal(number)
+
+        for _ in range(_BARRIER_ATTEMPTS):
+            signal_consumers(SIGSTOP)
+            time.sleep(0.7)  # builds a backlog; an event that arrives alone needs no barrier
+            if lost := self.database.kill_before_barrier(lambda: signal_consumers(SIGCONT)):
+                self._lost_commits += lost
+                return
 
     def _unread(self, fault: Fault) -> None:
         """Do it while no consumer reads."""
@@ -217,6 +236,7 @@ class Soak:
         """Wait until nothing is left to do, and see that every invariant holds."""
         found = Invariants(self.database, self.servers, self.witness, writers, self.patience_seconds)
         self.tally.update(found.facts)
+        self.tally[LOST_COMMITS] = self._lost_commits
         for process in (*self.relays, *self.consumers):
             self._note_death(process)
         violations = found.violations + self._died

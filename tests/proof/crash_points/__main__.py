@@ -15,9 +15,10 @@ from multiprocessing.pool import Pool
 from pathlib import Path
 from typing import Any
 
-from outbox.embedded import PostgresServer, ValkeyServer
+from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer
 from pytest_outbox import started
 from tests.faults import sabotage
+from tests.faults.wal import LAZY_WAL
 from tests.proof.crash_points import points
 from tests.proof.crash_points.points import Point, Verdict
 from tests.proof.crash_points.scenarios import SCENARIOS
@@ -39,7 +40,8 @@ and there
   late    the same, but its last request is on its way, and is carried out when everything else was restarted and went on;
   lost    the request is carried out, but its reply gets lost, and the machine of the process with it: the servers keep its open
           transaction, with all locks, while everything else is restarted and goes on;
-  cut     the request is carried out, but the connection breaks before the reply arrives, and the process has to cope.
+  cut     the request is carried out, but the connection breaks before the reply arrives, and the process has to cope;
+  crash   PostgreSQL is killed and loses its unflushed commits (only in "barrier" and "pooled"; the latter needs PgBouncer).
 
 (The first two where the request changes something that stays: elsewhere they leave what they leave at the exchange after it. What
 scenarios have in common, such as the start of a process, is tried in the first of them.)
@@ -118,7 +120,7 @@ class Run:
         for name in self._names:
             try:
                 ended = self._pool.apply(_count, (name,))
-            except AssertionError as error:
+            except (AssertionError, EmbeddedServerError) as error:
                 self._fail(f"{error}\n    repeat it: make crash-points ARGS={name}")
                 continue
             scenario, exchanges = SCENARIOS[name], len(ended.exchanges)
@@ -149,6 +151,7 @@ class Run:
 
     def _try(self, what: str, some: Sequence[Point]) -> None:
         begun, failures, missed = time.monotonic(), 0, self._missed
+        losses = 0
         left = [point for point in some if str(point) not in self._done]
         self._file.parent.mkdir(parents=True, exist_ok=True)
         with self._file.open("a") as done:
@@ -159,10 +162,15 @@ class Run:
                     self._fail(f"{_shown(verdict)}\n    repeat it: make crash-points ARGS='--only {verdict.point}'")
                 elif verdict.at:
                     print(verdict.point, file=done, flush=True)
+                losses += verdict.lost_commits
                 self._missed += not verdict.at
                 if sys.stdout.isatty():
                     print(f"\r{what} {number:5} of {len(left)} ", end="", flush=True)
         print(f"\r{what} {len(some):5} points {failures:4} failures {time.monotonic() - begun:5.0f} s", flush=True)
+        if left and left[0].fate is Fate.CRASH:
+            print(f"{'':10} PostgreSQL lost commits before the barrier at {losses} of them", flush=True)
+            if not losses and len(left) == len(some):
+                self._fail("no crash lost a commit, so the barrier was not tested")
         if self._missed - missed > 1 + _MAY_MISS * len(some):
             self._fail(f"{self._missed - missed} of them were not there: too many to call this every crash point")
 
@@ -195,26 +203,27 @@ def _version() -> str:
 
 @contextmanager
 def lanes(number: int) -> Iterator[Pool]:
-    """Processes that try one point at a time, on one PostgreSQL server and a Redis for each."""
+    """Processes that try one point at a time, each with its own PostgreSQL and Redis."""
     with ExitStack() as stack:
-        database = stack.enter_context(started(PostgresServer, settings={"fsync": "off"}))
+        PostgresServer()  # report missing binaries here: a Pool restarts a failing initializer forever
         processes = multiprocessing.get_context("fork")
         urls = processes.SimpleQueue()
         for _ in range(
             number
         ):  # they look ten times a second who has waited for long enough, unless they are asked to hurry
             urls.put(stack.enter_context(started(ValkeyServer, settings={"hz": "100"})).url)
-        yield stack.enter_context(processes.Pool(number, _open, (database.url, urls)))
+        yield stack.enter_context(processes.Pool(number, _open, (urls,)))
 
 
 _world: World
 
 
-def _open(server: str, urls: Any) -> None:
+def _open(urls: Any) -> None:
     global _world
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the program, which ends us
-    _world = World(server, urls.get())
+    # Only its parent can restart a server. Its guard process removes it when this lane exits.
+    _world = World(started(PostgresServer, settings=LAZY_WAL), urls.get())
     _world.open()
 
 

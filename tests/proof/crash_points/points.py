@@ -60,6 +60,11 @@ class Verdict:
     violations: list[str]
     log: str
 
+    @property
+    def lost_commits(self) -> bool:
+        """Whether a barrier reported that PostgreSQL had lost a commit."""
+        return "lost the commit" in self.log
+
 
 def count(world: World, name: str) -> Ended:
     """Run the scenario undisturbed.
@@ -85,7 +90,7 @@ def attempt(world: World, point: Point) -> Verdict:
     ended = world.run(scenario.act, point.number, point.fate)
     if not ended.reached:
         return Verdict(point, "", [f"undisturbed: {ended.trouble}"] if ended.trouble else [], ended.log)
-    at, log = ended.exchanges[-1 if point.fate is not Fate.CUT else point.number - 1], ended.log
+    at, log = ended.exchanges[-1 if point.fate.kills_process else point.number - 1], ended.log
     if point.again:
         world.pass_time()
         again = world.run(scenario.restart, point.again)
@@ -105,8 +110,13 @@ def singles(name: str, ended: Ended, known: set[str], quick: bool) -> list[Point
     Args:
         known: where processes were cut off in other scenarios: what they asked for there, with the two exchanges before. They do
             the same over and over, so that need not be tried in each; where this one is, is added.
-        quick: nothing but crashes of the process.
+        quick: only kills of the process, and of PostgreSQL around the last barrier.
     """
+    if SCENARIOS[name].kills_postgres:
+        # From the first read to the exchange after the last acknowledgement.
+        first = next(number for number, at in enumerate(ended.exchanges, 1) if "XREADGROUP" in at)
+        last = max(number for number, at in enumerate(ended.exchanges, 1) if "XACK" in at) + 1
+        return [Point(name, number, Fate.CRASH) for number in range(last - 3 if quick else first, last + 1)]
     said = ["", "", *(_VALUES.sub("", each) for each in ended.exchanges)]
     places = {number: " / ".join(said[number - 1 : number + 2]) for number in range(1, len(ended.exchanges) + 1)}
     new = [number for number, place in places.items() if place not in known]
@@ -135,6 +145,7 @@ def seconds(world: World, first: Point) -> list[Point]:
 
 def _begin(world: World, scenario: Scenario) -> None:
     world.bury()
+    world.set_pooled(False)
     if scenario.before is None:
         world.begin(scenario.since)
         return
@@ -144,6 +155,7 @@ def _begin(world: World, scenario: Scenario) -> None:
         assert not ended.trouble, ended.log
         world.save(scenario.name)
     world.begin(scenario.name)
+    world.set_pooled(scenario.pooled)
 
 
 def _settle(world: World, scenario: Scenario) -> tuple[list[str], str]:

@@ -41,6 +41,8 @@ class Scenario:
         by_hand: it is a command, which somebody gives again until it succeeds.
         whole: every event is in the stream at the end, and once.
         short: two crashes are tried, too.
+        kills_postgres: PostgreSQL is killed instead of the process.
+        pooled: the process connects through PgBouncer.
     """
 
     name: str
@@ -53,6 +55,8 @@ class Scenario:
     by_hand: bool = False
     whole: bool = True
     short: bool = False
+    kills_postgres: bool = False
+    pooled: bool = False
 
 
 def _record(world: World) -> None:
@@ -252,7 +256,14 @@ SCENARIOS = {
         ),
         Scenario(
             "handle", "a consumer applies what is published", World.consume, _has("count(*) = 4 FROM effects"), _published,
-
+        ),
+        Scenario(
+            "barrier", "PostgreSQL is killed while a consumer applies events", World.consume,
+            _has("count(*) = 4 FROM effects"), _published, kills_postgres=True,
+        ),
+        Scenario(
+            "pooled", "the same behind PgBouncer", World.consume, _has("count(*) = 4 FROM effects"), _published,
+            kills_postgres=True, pooled=True,
         ),
         Scenario(
             "fail", "handlers fail, and their events wait", World.consume, _has("count(*) = 2 FROM message_failures"), _failing

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from pytest_outbox import missing
+
 
 def prove(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the program in a process of its own, which forks."""
@@ -27,9 +29,23 @@ def test_a_larger_slice() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("scenario", ["barrier", "pooled"])
+def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
+    ended = prove(scenario, "--quick", "--lanes", "1")
+    if "no pgbouncer" in ended.stdout:
+        missing("no pgbouncer: apt-get install pgbouncer")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("scenario", "sabotage"),
-    [("handle", "forgets-duplicates"), ("handle", "acknowledges-first")],
+    [
+        ("handle", "forgets-duplicates"),
+        ("handle", "acknowledges-first"),
+        ("barrier", "skips-barrier"),
+        ("barrier", "skips-row-check"),
+    ],
 )
 def test_it_complains_about_sabotage(scenario: str, sabotage: str) -> None:
     ended = prove(scenario, "--quick", "--sabotage", sabotage)

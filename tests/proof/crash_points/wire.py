@@ -33,7 +33,11 @@ _ASIDE = re.compile(rb"X\0\0\0\x04|\*\d+\r\n\$\d\r\n(HELLO|CLIENT)\r\n")
 #: What PostgreSQL says last where a transaction is open.
 _OPEN = (b"Z\0\0\0\x05T", b"Z\0\0\0\x05E")
 #: What may change something; a prepared statement is known by its name alone.
-_WRITES = re.compile(rb"(?i)\b(insert|update|delete|create|alter|drop|truncate)\b|_pg3_\d")
+_WRITES = re.compile(
+    rb"(?i)\b(insert|update|delete|create|alter|drop|truncate)\b|_pg3_\d|consumer_[0-9a-f]{16}|for key share"
+)
+#: The reply to a COMMIT. The same exchange may begin the next transaction.
+_COMMITTED = b"C\0\0\0\x0bCOMMIT\0"
 _READS = re.compile(rb"(?i)[*$\d\r\n]+(info|hmget|smembers|xpending|xrevrange|subscribe)\r")
 _LABEL = 72
 
@@ -48,6 +52,11 @@ class Fate(StrEnum):
     #: the same, but its last request is carried out only then: it was on its way
     LATE = "late"
     CUT = "cut"  #: the request is carried out, but its connection breaks before the reply arrives; the process lives
+    CRASH = "crash"  #: PostgreSQL is killed and restarted before the request is sent; the process lives
+
+    @property
+    def kills_process(self) -> bool:
+        return self not in (Fate.CUT, Fate.CRASH)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,12 +83,15 @@ class Ended:
 class Wires:
     """The way to some servers, by name, on 127.0.0.1; one process at a time.
 
+    Args:
+        crash: Kills and restarts PostgreSQL.
+
     Attributes:
         ports: where a process finds them.
     """
 
-    def __init__(self, targets: Mapping[str, int]) -> None:
-        self._targets = targets
+    def __init__(self, targets: Mapping[str, int], crash: Callable[[], object]) -> None:
+        self._targets, self._crash = targets, crash
         self._listening = {name: socket.create_server(("127.0.0.1", 0), backlog=64) for name in targets}
         self.ports = {name: each.getsockname()[1] for name, each in self._listening.items()}
         self._left: list[_Line] = []
@@ -106,7 +118,7 @@ class Wires:
 
     def run(self, work: Callable[[], object], number: int = 0, fate: Fate = Fate.KILLED) -> Ended:
         """Call `work` in a child of this process, and let `fate` have it at exchange `number`; 0: at none."""
-        run = _Run(self._listening, self._targets, number, fate)
+        run = _Run(self._listening, self._targets, number, fate, self._crash)
         try:
             return run.run(work)
         finally:
@@ -129,8 +141,14 @@ class _Line:
 
 class _Run:
     def __init__(
-        self, listening: Mapping[str, socket.socket], targets: Mapping[str, int], number: int, fate: Fate
+        self,
+        listening: Mapping[str, socket.socket],
+        targets: Mapping[str, int],
+        number: int,
+        fate: Fate,
+        crash: Callable[[], object],
     ) -> None:
+        self._crash = crash
         self._listening, self._targets, self._number, self._fate = listening, targets, number, fate
         self._exchanges: list[str] = []
         self._lasting: list[int] = []
@@ -168,7 +186,7 @@ class _Run:
             self._refuse_late()
             log.seek(0)
             said = log.read().decode(errors="replace")
-            died_here = self._reached and self._fate is not Fate.CUT
+            died_here = self._reached and self._fate.kills_process
             if not trouble and status and not died_here:
                 trouble = f"it ended with {os.waitstatus_to_exitcode(status)}: {said.strip().rpartition(chr(10))[2]}"
             return Ended(self._exchanges, self._lasting, self._open, self._reached, trouble, said)
@@ -216,8 +234,12 @@ class _Run:
                     line.late = data
                 if self._fate in (Fate.KILLED, Fate.LATE):
                     return True
-                line.doomed = True
-        line.server.sendall(data)
+                if self._fate is Fate.CRASH:
+                    self._crash()
+                else:
+                    line.doomed = True
+        with suppress(ConnectionError):  # after a crash; `_down` closes the line
+            line.server.sendall(data)
         return False
 
     def _down(self, line: _Line) -> bool:
@@ -226,6 +248,8 @@ class _Run:
         line.asked = False
         if data.endswith(_OPEN):
             self._open.append(line.number)
+            if _COMMITTED in data:
+                self._lasting.append(line.number)
         elif line.writes:
             line.writes = False
             if not data.startswith(b"-NOSCRIPT"):

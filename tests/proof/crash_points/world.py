@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import Any, Self
+from contextlib import nullcontext, suppress
+from typing import Any, ClassVar, Self
 
 import psycopg
 import redis
@@ -16,15 +17,19 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.notes import Note, Will, notes
+from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, Job, record
 from outbox import schema as schemas
+from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
 from outbox.relay import Counts, Relay
 from outbox.settings import RelaySettings
+from tests.faults.bouncer import Bouncer
 from tests.faults.chaos import version_order
 from tests.faults.proxy import port_of
+from tests.faults.wal import wal_writer_suspended
 from tests.proof.crash_points.wire import Ended, Fate, Wires
 
 TOPIC, QUEUE = "accounts", "letters"
@@ -49,7 +54,8 @@ def credit(event: Envelope, session: Session) -> None:
     row = {"id": event.id, "key": event.key, "version": event.version}
     session.execute(text("INSERT INTO public.effects VALUES (:id, :key, :version)"), row)
     if fails := event.payload["fails"]:
-        failed = session.scalar(text("SELECT attempts FROM public.message_failures WHERE event_id = :id"), row) or 0
+        # The handler's own transaction has already deleted this row, so read it on another connection.
+        failed = World.current.one("SELECT attempts FROM public.message_failures WHERE event_id = %s", event.id) or 0
         if failed < fails and not session.scalar(text("SELECT count(*) FROM public.mended")):
             raise ValueError("the handler is broken")
 
@@ -74,20 +80,24 @@ class World:
     """One database, and one Redis that is ours alone.
 
     Args:
-        server: address of a PostgreSQL server where databases may be made.
+        server: a PostgreSQL server that may be killed.
         redis_url: of a server that is emptied again and again.
 
     Attributes:
         note: where a consumer's process may say what it is at, so that another one can read it.
+        current: in a child process, the world that started it.
     """
 
-    def __init__(self, server: str, redis_url: str) -> None:
-        self._server = server
-        self._ports = {"PostgreSQL": port_of(server), "Redis": port_of(redis_url)}
-        self.wires, self._wired = Wires(self._ports), False
+    current: ClassVar[World]
+
+    def __init__(self, server: PostgresServer, redis_url: str) -> None:
+        self._postgres, self._server = server, server.url
+        self._bouncer: Bouncer | None = None
+        self._ports = {"PostgreSQL": port_of(server.url), "Redis": port_of(redis_url)}
+        self.wires, self._wired = Wires(self._ports, self._crash), False
         self.redis: Any = redis.Redis.from_url(redis_url)
         (self.note,) = notes(1)
-        self._admin = psycopg.connect(server, autocommit=True)
+        self._admin = psycopg.connect(server.url, autocommit=True)
         self._saved: dict[str, dict[bytes, bytes]] = {}
         self._made: set[str] = set()
         self._name = f"crash_{secrets.token_hex(4)}"
@@ -100,6 +110,20 @@ class World:
         self._admin.close()
         self.redis.close()
         self.wires.close()
+        self.set_pooled(False)
+
+    def set_pooled(self, pooled: bool) -> None:
+        """Connect later processes through a new PgBouncer, or directly."""
+        if self._bouncer:
+            self._bouncer.close()
+        self._bouncer = Bouncer(self._server).start() if pooled else None
+        self._ports["PostgreSQL"] = port_of((self._bouncer or self._postgres).url)
+
+    def _crash(self) -> None:
+        self._admin.close()
+        self._postgres.kill()
+        self._postgres.start()
+        self._admin = psycopg.connect(self._server, autocommit=True)
 
     # --- how it stands: a new one each time, or as it was saved ---
 
@@ -185,11 +209,13 @@ class World:
         """See `Wires.run`; `work` gets this world."""
 
         def wired() -> None:
-            self._wired = True
+            self._wired, World.current = True, self
+            runner._FLUSH_SECONDS = math.inf  # the exchanges must not depend on machine load
             work(self)
 
         self.leave()
-        return self.wires.run(wired, number, fate)
+        with wal_writer_suspended(self._postgres) if fate is Fate.CRASH else nullcontext():
+            return self.wires.run(wired, number, fate)
 
     def pay(self, *versions: int, key: str = "A", fails: int = 0, job: bool = False, **fields: Any) -> None:
         """A transaction of the service with a payment of each version and its event, or job; and one event with a new limit.

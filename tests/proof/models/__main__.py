@@ -19,7 +19,7 @@ from hypothesis import Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.proof.evidence import RESULTS, record
-from tests.proof.models.consumer_machine import ConsumerMachine
+from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.place import Place, own_servers
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.running import STEPS, chosen
@@ -64,11 +64,15 @@ def main() -> int:
             number += 1
             told = ", ".join(f"{name} {steps[name]}" for name in names)
             print(f"steps: {told}; {time.monotonic() - begun:.0f} s", flush=True)
+    figures = {f"steps of the {name}": steps[name] for name in names}
+    if "consumer" in names:
+        lost = {f"commits lost before a barrier ({name})": ConsumerMachine.lost_commits[name] for name in WORKERS}
+        print(*(f"{figure}: {value}" for figure, value in lost.items()), sep="\n")
+        figures |= lost
     if options.record:
         before = json.loads(RESULTS.read_text()).get("models", {}) if RESULTS.exists() else {}
-        for name in names:
-            figure = f"steps of the {name}"
-            before[figure] = steps[name] + (before.get(figure, 0) if options.seed > 1 else 0)
+        for figure, value in figures.items():
+            before[figure] = value + (before.get(figure, 0) if options.seed > 1 else 0)
         record("models", {**before, "date": datetime.date.today().isoformat()})
     return 0
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, ClassVar, Literal
 from unittest import mock
 
@@ -14,8 +17,10 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Execute, Order, Reject, Retry, dead_letters, worker
 from consumer.ledger import Ledger, Operations, Selection
+from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from outbox.envelope import uuid7
+from tests.faults.wal import wal_writer_suspended
 from tests.proof.models.place import Clock, Place
 from tests.proof.models.promises import Delivery, Effects
 from tests.proof.models.running import Mixed, one_of
@@ -23,7 +28,8 @@ from tests.proof.models.stepped import Fate, SteppedWorker
 
 #: By type. There is no handler of "new" in the version that was deployed first.
 ORDERS = {"paid": "any", "counted": "any", "moved": "latest", "step": "next", "new": "any"}
-WORKERS = ("first", "second")
+#: The second connects through PgBouncer, if that is installed.
+WORKERS = ("direct", "pooled")
 STREAM, GROUP = "wallets", "ledger"
 EFFECT = text("INSERT INTO effects (type, key, version, record) VALUES (:type, :key, :version, :record)")
 
@@ -36,6 +42,8 @@ class ConsumerMachine(Mixed):
 
     WORK = ("deliver", "round", "worker_goes_on", "time_passes")
     place: ClassVar[Place]
+    #: Commits lost in crashes before a barrier, over all examples, by "direct" or "pooled" connection.
+    lost_commits: ClassVar[Counter[str]] = Counter()
 
     @staticmethod
     def prepare(database_url: str) -> None:
@@ -49,15 +57,20 @@ class ConsumerMachine(Mixed):
     def __init__(self) -> None:
         super().__init__()
         self.clock = Clock()
+        self._stack = ExitStack()
         # Upkeep is due when an hour has passed, not at every other step.
-        self._patch = mock.patch.multiple(worker, time=self.clock, _PARTITION_SECONDS=3600.0, _NAMES_SECONDS=3600.0)
-        self._patch.start()
+        self._stack.enter_context(
+            mock.patch.multiple(worker, time=self.clock, _PARTITION_SECONDS=3600.0, _NAMES_SECONDS=3600.0)
+        )
+        self._stack.enter_context(mock.patch.object(runner, "_FLUSH_SECONDS", math.inf))
         self.place.begin()
         self.db = self.place.connect()
+        self.db.execute("CHECKPOINT")  # shortens crash recovery
+        self._stack.enter_context(wal_writer_suspended(self.place.postgres))
         self.model = Effects(ORDERS)
         self.entries: dict[Delivery, dict[str, Any]] = {}
         self.bugs: dict[Delivery, Bug] = {}
-        self.workers = {name: self._worker(deployed=False) for name in WORKERS}
+        self.workers = {name: self._worker(name, deployed=False) for name in WORKERS}
         self.resting = True
 
     def teardown(self) -> None:
@@ -67,12 +80,13 @@ class ConsumerMachine(Mixed):
             for each in self.workers.values():
                 each.kill()
             self.db.close()
-            self._patch.stop()
+            self._stack.close()
 
     # --- the consumer
 
-    def _worker(self, deployed: bool) -> SteppedWorker:
-        settings = ConsumerSettings(database_url=self.place.database_url, redis_url=self.place.redis_url, batch_size=5)
+    def _worker(self, name: str, deployed: bool) -> SteppedWorker:
+        url = (name == "pooled" and self.place.pooled_url) or self.place.database_url
+        settings = ConsumerSettings(database_url=url, redis_url=self.place.redis_url, batch_size=5)
         return SteppedWorker(settings, lambda reach: self._consumer(reach, deployed))
 
     def _consumer(self, reach: Callable[[str], None], deployed: bool) -> Consumer:
@@ -176,9 +190,24 @@ class ConsumerMachine(Mixed):
             self.workers[name].round(at)
         self._replace(name, deployed)
 
+    @rule(name=st.sampled_from(WORKERS), at=st.sampled_from(["before barrier", *SteppedWorker.POINTS]))
+    def postgres_is_killed(self, name: str, at: str) -> None:
+        """Unflushed commits are lost while a worker is suspended in a group of events."""
+        chosen, before_barrier = self.workers[name], False
+        if not chosen.stopped:
+            for _ in range(3):  # an event that arrives alone commits durably
+                self.deliver("paid", "k3", len(self.entries) + 1, 1, None)
+            chosen.round(at)
+            before_barrier = chosen.stopped and at == "before barrier"
+        self.db.close()
+        lost = self.place.crash()
+        self.lost_commits[name if self.place.pooled_url else "direct"] += lost if before_barrier else 0
+        self.db = self.place.connect()
+        self._stack.enter_context(wal_writer_suspended(self.place.postgres))
+
     def _replace(self, name: str, deployed: bool) -> None:
         self.workers[name].kill()
-        self.workers[name] = self._worker(deployed)
+        self.workers[name] = self._worker(name, deployed)
 
     @rule(seconds=st.sampled_from([100, 4000]))
     def time_passes(self, seconds: int) -> None:

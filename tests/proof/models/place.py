@@ -5,15 +5,17 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import psycopg
 import redis
 
 from outbox import schema as schemas
-from outbox.embedded import PostgresServer, ValkeyServer
+from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer
 from pytest_outbox import _with_database, started
+from tests.faults.bouncer import Bouncer
+from tests.faults.wal import LAZY_WAL, crash
 
 
 class Clock:
@@ -36,13 +38,25 @@ class Place:
     Args:
         template: a database with the tables of both sides.
         prepare: does in a copy of it, by its address, what every example begins with.
+
+    Attributes:
+        pooled_url: the database behind PgBouncer; None if that is not installed.
     """
 
-    def __init__(self, postgres_url: str, redis_url: str, template: str, prepare: Callable[[str], object]) -> None:
+    def __init__(
+        self,
+        postgres: PostgresServer,
+        bouncer: Bouncer | None,
+        redis_url: str,
+        template: str,
+        prepare: Callable[[str], object],
+    ) -> None:
+        self.postgres, postgres_url = postgres, postgres.url
         self._admin = psycopg.connect(postgres_url, autocommit=True)
         self._name = f"model_{secrets.token_hex(6)}"
         self._template, self._copy = f"{self._name}_template", f"{self._name}_copy"
         self.database_url = _with_database(postgres_url, self._name)
+        self.pooled_url = bouncer.through(self.database_url) if bouncer else None
         self.redis_url = redis_url
         self.redis: Any = redis.Redis.from_url(redis_url)
         self._clone(template, self._template)
@@ -50,11 +64,22 @@ class Place:
 
     def begin(self) -> None:
         """Everything is as if nobody had ever used it."""
+        self._reconnect()
         self.redis.flushall()
         self.redis.script_flush()
         self._clone(self._template, self._name)
 
+    def crash(self) -> int:
+        """Kill and restart PostgreSQL. Return the number of ledger rows lost."""
+        return crash(self.postgres, self.database_url)
+
+    def _reconnect(self) -> None:
+        """Any machine on the same server may have killed it."""
+        self._admin.close()
+        self._admin = psycopg.connect(self.postgres.url, autocommit=True)
+
     def close(self) -> None:
+        self._reconnect()
         for name in (self._name, self._template, self._copy):
             self._admin.execute(f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
         self._admin.close()
@@ -88,12 +113,17 @@ class Place:
 
 
 @contextmanager
-def own_servers() -> Iterator[tuple[str, str, str]]:
+def own_servers() -> Iterator[tuple[PostgresServer, Bouncer | None, str, str]]:
     """The arguments of a `Place`: servers that are started for it, and the name of a database."""
-    with started(PostgresServer, settings={"fsync": "off"}) as postgres, started(ValkeyServer) as valkey:
+    with started(PostgresServer, settings=LAZY_WAL) as postgres, started(ValkeyServer) as valkey, ExitStack() as stack:
+        bouncer = None
+        with suppress(EmbeddedServerError):  # not installed
+            bouncer = Bouncer(postgres.url, pool_size=10)
+        if bouncer:
+            stack.enter_context(bouncer)
         name = "tables"
         with psycopg.connect(postgres.url, autocommit=True) as connection:
             connection.execute(f"CREATE DATABASE {name}")
         for side in ("outbox", "consumer"):
             schemas.upgrade(_with_database(postgres.url, name), side)
-        yield postgres.url, valkey.url, name
+        yield postgres, bouncer, valkey.url, name

@@ -173,9 +173,9 @@ class SteppedRelay(Stepped):
 
 
 class SteppedWorker(Stepped):
-    """It can be stopped in a handler, with the transaction open; when that is committed and nothing acknowledged; and after that."""
+    """A worker that can be suspended in a handler, before the barrier, and before or after the acknowledgement."""
 
-    POINTS = ("in a handler", "before ack", "after ack")
+    POINTS = ("in a handler", "before barrier", "before ack", "after ack")
 
     def __init__(self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer]) -> None:
         super().__init__()
@@ -184,8 +184,15 @@ class SteppedWorker(Stepped):
         stops.read = lambda *arguments: self._transport.read(*arguments[:-1], 0)  # new entries come while nobody waits
         self._worker = Worker(consumer(self.reach), settings, transport=stops)
         self._worker._claims.keep = lambda: None  # type: ignore[method-assign]  # nothing happens by itself
-        patience = 0.02  # for others that are stopped with rows of the ledger
-        self._worker._processor._patience_seconds = self._worker._processor._longest_patience_seconds = patience
+        processor = self._worker._processor
+        processor._lock_wait.seconds = processor._lock_wait._longest = 0.02  # suspended workers hold ledger rows
+        barrier = processor._transactions.barrier
+
+        def stops_before_barrier(ids: Any) -> Any:
+            self.reach("before barrier")
+            return barrier(ids)
+
+        processor._transactions.barrier = stops_before_barrier  # type: ignore[method-assign]
 
     def _run_once(self) -> Any:
         return self._worker.run_once()

@@ -3,32 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 from hypothesis import seed
 from hypothesis.stateful import run_state_machine_as_test
 
-from outbox.embedded import ValkeyServer
-from tests.proof.models.consumer_machine import ConsumerMachine
-from tests.proof.models.place import Place
+from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.place import Place, own_servers
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.running import chosen
 
 Machine = type[RelayMachine | ConsumerMachine]
 
 
+@pytest.fixture(scope="module")
+def servers() -> Iterator[Any]:
+    with own_servers() as running:
+        yield running
+
+
 @pytest.fixture
-def placed(
-    postgres_url: str,
-    _outbox_template: str,
-    own_valkey: Callable[..., ValkeyServer],
-    monkeypatch: pytest.MonkeyPatch,
-) -> Iterator[Callable[[Machine], Machine]]:
+def placed(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Machine], Machine]]:
     """Gives a machine its servers."""
     places = []
 
     def place(machine: Machine) -> Machine:
-        places.append(Place(postgres_url, own_valkey().url, _outbox_template, machine.prepare))
+        places.append(Place(*servers, machine.prepare))
         monkeypatch.setattr(machine, "place", places[-1], raising=False)
         return machine
 
@@ -40,6 +41,15 @@ def placed(
 @pytest.mark.parametrize("machine", [RelayMachine, ConsumerMachine])
 def test_what_is_promised(machine: Machine, placed: Callable[[Machine], Machine]) -> None:
     run_state_machine_as_test(seed(1)(placed(machine)), settings=chosen(examples=3))
+
+
+@pytest.mark.parametrize("name", WORKERS)
+def test_commits_lost_before_the_barrier_run_again(name: str, placed: Callable[[Machine], Machine]) -> None:
+    state = placed(ConsumerMachine)()
+    state.lost_commits.clear()
+    state.postgres_is_killed(name=name, at="before barrier")
+    state.teardown()
+    assert state.lost_commits.total() > 0
 
 
 def test_a_stream_that_is_new_since_the_last_turn_is_not_trimmed_before_a_missing_group_has_it(
