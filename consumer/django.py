@@ -47,7 +47,7 @@ def orm_on(connection: psycopg.Connection[Any], using: str = "default") -> Itera
     finally:
         info = connection.info
         if zone and info.transaction_status == TransactionStatus.INTRANS and info.parameter_status("TimeZone") != zone:
-            Ledger.set_local(connection, "TimeZone", zone)
+            Ledger.set_local(connection, TimeZone=zone)
     for callback in scope.callbacks:
         if outer:
             outer.callbacks.append(callback)

@@ -37,8 +37,8 @@ class Order(enum.Enum):
 class Execute:
     """A statement that a handler returns instead of executing it: ``return Execute(CREDIT, {"id": event.key})``.
 
-    It runs in the event's own transaction. If it is the handler's only statement, it shares a round trip with the
-    COMMIT. Its row count is not checked.
+    It runs in the event's own transaction. It shares a round trip with the COMMIT if it is the handler's only
+    statement, it writes without RETURNING, and the handler has no time-out. Its row count is not checked.
 
     Attributes:
         statement: what the handler could execute with what it was given.
@@ -133,7 +133,7 @@ class Consumer:
         queues: or the queues to work for. A queue has one consumer.
         retry: what becomes of events whose handler fails, where the handler has nothing else.
         session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
-            Handlers' sessions get its class, options and event listeners, but use the consumer's connection.
+            Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
 
     Attributes:
         topics: of a consumer of queues, their topics (``queue/mail``).
@@ -174,7 +174,7 @@ class Consumer:
         if not queues and any(map(is_queue, self.topics)):
             raise SettingsError(f"topics: one is a queue's; say queues=[…], and its name without {QUEUE_PREFIX}")
         self.retry = self._checked(retry) or Retry()
-        self._session = SessionConfig.from_factory(session_factory)
+        self.session_config = SessionConfig.from_factory(session_factory)
         self._handlers: dict[str, Registered] = {}
         self._ignored: set[str] = set()
 
@@ -295,7 +295,7 @@ class Consumer:
                 raise SettingsError(
                     f"consumer {self.name}: the handler of {type!r}, {name}, {error}"
                 ) from error.__cause__
-            session = self._session.with_class(session_annotation(function))
+            session = self.session_config.with_class(session_annotation(function))
             self._handlers[type] = Registered(
                 function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session
             )

@@ -664,9 +664,10 @@ class Ledger:
         return int(row[0]) if row else 0
 
     @staticmethod
-    def set_local(connection: Connection, name: str, value: str) -> None:
-        """Change a setting until the transaction ends."""
-        _execute(connection, "SELECT set_config(%s, %s, true)", (name, value))
+    def set_local(connection: Connection, **settings: str) -> None:
+        """Change settings until the transaction ends."""
+        query = "SELECT set_config(name, value, true) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
+        _execute(connection, query, (list(settings), list(settings.values())))
 
     @staticmethod
     def identify(connection: Connection) -> tuple[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, get_args, get_origin
 
+from sqlalchemy import Engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outbox.errors import SettingsError
@@ -19,14 +20,14 @@ class SessionConfig:
     Attributes:
         classes, async_classes: The Session and AsyncSession classes to derive from.
         options: Keyword arguments of the Session.
-        schema_translate_map: That execution option of the factory's engine.
+        engine: The factory's engine. Only its settings are used.
         scoped: A scoped_session that refers to the handler's Session during the call.
     """
 
     classes: tuple[type, ...] = ()
     async_classes: tuple[type, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    schema_translate_map: Any = field(default=None, hash=False)
+    engine: Engine | None = None
     scoped: scoped_session[Any] | None = None
 
     @classmethod
@@ -54,9 +55,11 @@ class SessionConfig:
                 "session_factory uses several engines or two-phase commit, but a handler has one transaction in the "
                 "consumer's database; pass a sessionmaker for that database only"
             )
-        translation = engines.pop().get_execution_options().get("schema_translate_map") if engines else None
+        bind = engines.pop() if engines else None
         sync_class = options.pop("sync_session_class", None)
-        config = cls(options=options, schema_translate_map=translation).with_class(factory.class_)
+        config = cls(options=options, engine=bind and getattr(bind, "sync_engine", bind.engine)).with_class(
+            factory.class_
+        )
         return config.with_class(sync_class.class_ if isinstance(sync_class, sessionmaker) else sync_class)
 
     def with_class(self, kind: Any) -> SessionConfig:

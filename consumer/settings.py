@@ -45,7 +45,7 @@ class ConsumerSettings(Settings):
     #: to stay within about 16 MiB and half a second of handler time (100 ms for jobs). Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
     #: Whether every commit waits for the disk. Otherwise events that are read together share a flush before they are
-    #: acknowledged, and a PostgreSQL crash can undo and repeat the last 50 ms of handler calls. Each event takes effect
+    #: acknowledged, and a PostgreSQL crash can undo and repeat about 50 ms of handler calls. Each event takes effect
     #: once either way. Default: true for jobs, false for events.
     durable_commits: bool | None = None
     #: Longest wait for new entries in one read, in seconds; also how soon SIGTERM is noticed when idle, so that more

@@ -20,6 +20,7 @@ from psycopg.adapt import AdaptersMap
 
 from consumer.ledger import Connection, Ledger
 from consumer.processing.errors import brief
+from consumer.processing.guard import guarded_cursor
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 
 _log = logging.getLogger("consumer.django")
@@ -60,18 +61,23 @@ class AliasFinder:
 
     @staticmethod
     def _probe(raw: Connection) -> dict[str, AliasConfig | None]:
+        from django.core.exceptions import ImproperlyConfigured
         from django.db import Error, connections
 
+        our_identity, our_path = Ledger.identify(raw)
         aliases: dict[str, AliasConfig | None] = {}
         for alias in connections:
-            probe = connections.create_connection(alias)
+            try:
+                probe = connections.create_connection(alias)
+            except ImproperlyConfigured:  # its driver is not installed, so handlers cannot use it either
+                continue
             if probe.vendor != "postgresql":
                 continue
             try:
                 probe.ensure_connection()
                 identity, search_path = Ledger.identify(probe.connection)
                 adapters = AdaptersMap(probe.connection.adapters)  # includes hstore and PostGIS types
-            except (Error, psycopg.Error) as error:
+            except (Error, ImproperlyConfigured, psycopg.Error) as error:
                 _log.warning(
                     "Django's database %r is unavailable; handlers that use it will be retried: %s",
                     alias, brief(error), extra={"action": "django_unavailable"},
@@ -80,10 +86,15 @@ class AliasFinder:
                 continue
             finally:
                 probe.close()
-            if identity == Ledger.identify(raw)[0]:
+            if identity == our_identity:
                 aliases[alias] = AliasConfig(adapters, search_path)
-        ours = Ledger.identify(raw)[1]
-        if all(config.search_path == ours for config in aliases.values() if config):
+        if Ledger.identify(raw)[0] != our_identity:
+            raise psycopg.OperationalError("the server changed while Django's databases were being identified")
+        _log.info(
+            "Django databases that join handlers' transactions: %s",
+            ", ".join(filter(aliases.get, aliases)) or "none", extra={"action": "django_joined"},
+        )  # fmt: skip
+        if all(config.search_path == our_path for config in aliases.values() if config):
             return {alias: config and AliasConfig(config.adapters) for alias, config in aliases.items()}
         return aliases
 
@@ -118,6 +129,12 @@ class DjangoScope:
                     "put work that may fail in `with transaction.atomic():`"
                 )
             self.callbacks += [entry[1] for entry in wrapper.run_on_commit]
+
+    def drop_broken_connections(self) -> None:
+        """Prepare Django's own connections for the callbacks. No request cycle replaces them after an outage."""
+        for own in self._replaced.values():
+            if own.connection is not None and not own.in_atomic_block and not own.is_usable():
+                own.close()
 
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         """Await a handler. Django's async ORM runs in another thread, which needs the wrappers too."""
@@ -162,7 +179,7 @@ class _SharedConnection:
 
     def __init__(self, scope: DjangoScope, config: AliasConfig, options: dict[str, Any], time_zone: str) -> None:
         self._scope, self._search_path, self._time_zone = scope, config.search_path, time_zone
-        self._cursor_class = options["cursor_factory"]
+        self._cursor_class = guarded_cursor(options["cursor_factory"])
         self._adapters_map = AdaptersMap(config.adapters or options["context"].adapters)
 
     def __getattr__(self, name: str) -> Any:
@@ -175,9 +192,9 @@ class _SharedConnection:
         if scope.raw.info.transaction_status == psycopg.pq.TransactionStatus.INERROR:
             return self._adapters_map  # the cursor is for ROLLBACK TO SAVEPOINT
         if self._time_zone and scope.raw.info.parameter_status("TimeZone") != self._time_zone:
-            Ledger.set_local(scope.raw, "TimeZone", self._time_zone)
+            Ledger.set_local(scope.raw, TimeZone=self._time_zone)
         if self._search_path is not None and scope.search_path != self._search_path:
-            Ledger.set_local(scope.raw, "search_path", self._search_path)
+            Ledger.set_local(scope.raw, search_path=self._search_path)
             scope.search_path = self._search_path
         return self._adapters_map
 

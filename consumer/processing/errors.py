@@ -46,7 +46,7 @@ def as_sqlalchemy(error: psycopg.Error) -> Exception:
 
 
 def unavailable(error: BaseException) -> DatabaseUnavailable:
-    return DatabaseUnavailable(f"PostgreSQL: {brief(error)}")
+    return DatabaseUnavailable(str(error) if isinstance(error, DatabaseUnavailable) else f"PostgreSQL: {brief(error)}")
 
 
 def sqlstate(error: BaseException | None) -> str:

@@ -74,6 +74,16 @@ class Loop:
             if asyncio.all_tasks(loop):  # they would resume during the next event's transaction
                 self.close()
 
+    def run_hook(self, hook: Callable[[], object], timeout_seconds: float | None) -> None:
+        """Call a synchronous hook on the loop, and wait for the tasks that it starts."""
+
+        async def call() -> None:
+            hook()
+            async with asyncio.timeout(timeout_seconds):
+                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+        self.run(self.task(call))
+
     def close(self) -> None:
         """Close the loop, abandoning any unfinished tasks."""
         if self._loop is not None:

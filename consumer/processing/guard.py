@@ -17,8 +17,8 @@ from consumer.processing.pipeline import Statement, bind
 from outbox.errors import HandlerMisuse
 
 ROLLED_BACK = (
-    "the handler rolled back or closed its transaction, so the event is not applied. Put work that may fail in a "
-    "savepoint (session.begin_nested() or connection.transaction()), or raise an exception"
+    "the handler rolled back, or closed its session with uncommitted work, so the event is not applied. Commit "
+    "before closing, and put work that may fail in a savepoint (session.begin_nested() or connection.transaction())"
 )
 ABORTED = "the handler caught a database error outside of session.begin_nested() and left the transaction aborted"
 ENDED = "the handler ended the transaction it was given (or set application_name)"
@@ -40,13 +40,14 @@ class Guard:
     SQLAlchemy ends transactions through these two methods, so this covers its Connection too.
 
     Attributes:
-        deferring: Set this to capture the next write in `deferred` instead of executing it.
+        deferring: Set this to pass the next statement to `deferred` instead of executing it, provided that it is a
+            write with parameters and without RETURNING.
         deferred: The captured statement. The caller sends it with COMMIT.
         used: A statement was executed.
         escaped: The transaction was ended by SQL that the guard did not see, such as ``UPDATE ...; COMMIT``.
     """
 
-    _active: ClassVar[dict[Connection, Guard]] = {}
+    _active: ClassVar[dict[object, Guard]] = {}
 
     def __init__(self, raw: Connection) -> None:
         self._raw = raw
@@ -59,7 +60,7 @@ class Guard:
     def __enter__(self) -> None:
         raw: Any = self._raw
         self._active[raw] = self
-        raw.commit, raw.rollback, raw.cursor_factory = lambda: None, self._rollback, _guarded(raw.cursor_factory)
+        raw.commit, raw.rollback, raw.cursor_factory = lambda: None, self._rollback, guarded_cursor(raw.cursor_factory)
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         raw: Any = self._raw
@@ -110,7 +111,7 @@ class Guard:
     @classmethod
     def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
         """Check a statement before `cursor` executes it. Return True if it was deferred."""
-        guard = cls._active.get(cursor.connection)
+        guard = cls._active.get(cursor.connection.connection)  # unwraps the connection that Django is given
         if guard is None:
             return False
         if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
@@ -131,7 +132,7 @@ class Guard:
 
 
 @cache
-def _guarded(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
+def guarded_cursor(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
     can_defer = base is psycopg.Cursor  # subclasses may bind parameters differently, or trace statements
 
     class GuardedCursor(base):  # type: ignore[misc, valid-type]  # the base is only known at run time

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import psycopg
 import sqlalchemy
@@ -29,6 +29,7 @@ from outbox.errors import HandlerMisuse, SettingsError
 if TYPE_CHECKING:
     from consumer.processing.event_loop import Loop
 
+_T = TypeVar("_T")
 _MAX_RESULT_BYTES = 64 << 10
 
 
@@ -92,32 +93,38 @@ class Invocation:
             Exception: Anything that the handler raised.
         """
         handler, scoped = self._handler, self._handler.session.scoped
+        self._overdue = overdue
         with self._guard or nullcontext(), _Contained(), self._django or nullcontext():
             if scoped or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
             with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():
                 call, cancel = self._prepare(list(events) if handler.batch else events[0])
-                if handler.timeout_seconds is None:
-                    return self._finish(call(), is_job)
-                watch = _thread.watch = _thread.watch or Watch()
-                seconds = handler.timeout_seconds
-                return watch.run(lambda: self._finish(call(), is_job), seconds, self._raw, cancel, overdue)
+                return self._within_timeout(lambda: self._finish(call(), is_job), cancel)
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
         hooks: list[Callable[[], object]] = []
         if self._session:
-            hooks.append(partial(sessions.close_session, self._session, committed=committed))
-        if self._django and committed:
-            hooks += self._django.callbacks
+            close = partial(sessions.close_session, self._session, committed=committed)
+            if self._handler.asynchronous and _thread.loop and self.has_after_commit_hooks:
+                close = partial(_thread.loop.run_hook, close, self._handler.timeout_seconds)
+            hooks.append(close)
+        if self._django and self._django.callbacks and committed:
+            hooks += [self._django.drop_broken_connections, *self._django.callbacks]
         errors = []
         for hook in hooks:
             try:
                 with _Contained():
-                    hook()
+                    self._within_timeout(hook)
             except Exception as error:
                 errors.append(error)
         return errors
+
+    def _within_timeout(self, work: Callable[[], _T], cancel: Callable[[], object] = lambda: None) -> _T:
+        if self._handler.timeout_seconds is None:
+            return work()
+        watch = _thread.watch = _thread.watch or Watch()
+        return watch.run(work, self._handler.timeout_seconds, self._raw, cancel, self._overdue)
 
     @property
     def _target(self) -> Any:

@@ -93,12 +93,11 @@ class Item:
 
     Attributes:
         event: None if the delivery cannot be decoded.
-        outcome: None until its transaction has committed.
+        outcome: None until it is decided and, if it needs a transaction, committed.
         invalid: Set if the event is dead-lettered without calling its handler.
         failure: Set once the handler has failed. The item's next transaction records the failure.
         wait, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
-        unconfirmed: The outcome may rest on a commit that is not on disk, so it needs the barrier.
         reverted: The barrier once found its ledger row missing.
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
@@ -115,7 +114,6 @@ class Item:
     dead_letter: DeadLetter | None = None
     result: JobResult = NO_RESULT
     ledger_outcome: str | None = None
-    unconfirmed: bool = False
     reverted: bool = False
     in_doubt: Outcome | None = None
     reruns: int = 0

@@ -65,7 +65,7 @@ class Processor:
         self._limits, self._lock_wait = limits or Limits(), LockWait(patience_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
-        self._transactions = Transactions(engine, self._ledger, self._lock_wait)
+        self._transactions = Transactions(engine, self._ledger, self._lock_wait, consumer.session_config.engine)
         self.reporter = Reporter(consumer, self._limits)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
@@ -93,10 +93,8 @@ class Processor:
         try:
             runner.run(items)
         except DatabaseUnavailable:
-            for item in items:
-                # The server that comes back may be a standby that lacks even durable commits.
-                item.unconfirmed |= item.outcome is Outcome.APPLIED and not item.waiting
-                self._interrupted[id(item.delivery)] = item
+            # The barrier cannot check undecodable entries, which have no ledger row, so those run again.
+            self._interrupted = {id(item.delivery): item for item in items if item.event}
             raise
         self.handler_seconds = runner.single_seconds
         if held := [item for item in items if item.outcome is HELD]:

@@ -22,7 +22,7 @@ from consumer.handlers import Consumer
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.invocation import Invocation
-from consumer.processing.outcomes import APPLIED, DUPLICATE, HELD, STALE, Cause, Failure, Item, Outcome
+from consumer.processing.outcomes import APPLIED, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
 from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
@@ -95,14 +95,15 @@ class Runner:
                 self._queue.extendleft(reversed(self._attempt(unit)))
                 self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
                 self._callbacks.progress()
-                # Duplicates come in runs, after a crash or a replay, so one lookup saves many transactions.
-                search = unit[0].outcome is DUPLICATE and not searched_duplicates
-                searched_duplicates |= search
-                # After a lost connection, lost commits must run again before any later event does.
-                is_due = search or not self._queue or not self._transactions.is_connected
-                if is_due and self._confirm(items, search_duplicates=search):
-                    self._plan(items)
-            self._confirm(items)
+                if unit[0].outcome is DUPLICATE and not searched_duplicates:
+                    # Duplicates come in runs, after a crash or a replay, so one lookup saves many transactions.
+                    searched_duplicates = True
+                    self._confirm(items, search_duplicates=True)
+                elif not self._transactions.is_connected or (self._needs_barrier and not self._queue):
+                    # After a lost connection, lost commits must run again before any later event does.
+                    self._confirm(items)
+            if self._needs_barrier:
+                self._confirm(items)
         finally:
             self._transactions.close()
 
@@ -184,9 +185,8 @@ class Runner:
             self._flushed_at = time.monotonic()
         for item, outcome in outcomes.items():
             # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
-            item.unconfirmed = not durable or (outcome is DUPLICATE and not item.waiting)
+            self._needs_barrier |= not durable or (outcome is DUPLICATE and not item.waiting)
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
-            self._needs_barrier |= item.unconfirmed
         self._reporter.committed(outcomes)
 
     def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> None:
@@ -197,35 +197,44 @@ class Runner:
             for error in invocation.close(committed=committed):
                 self._reporter.hook_failed(item, error)
 
-    def _confirm(self, items: Sequence[Item], *, search_duplicates: bool = False) -> bool:
-        """Pass the barrier if any outcome needs it. Return whether that changed which items remain to be run."""
+    def _confirm(self, items: Sequence[Item], *, search_duplicates: bool = False) -> None:
+        """Run the barrier, and queue again every item whose ledger row has disappeared.
+
+        Durable commits are checked too, because a promoted standby may lack them.
+
+        Args:
+            search_duplicates: Also look up the items that have not run, and settle those already in the ledger.
+        """
+        skipped = (HELD, IGNORED) if search_duplicates else (HELD, IGNORED, None)
         checked = {
-            item: item.event.id
-            for item in items
-            if item.event and (item.unconfirmed or (search_duplicates and not (item.outcome or item.waiting)))
+            item: item.event.id for item in items if item.outcome not in skipped and item.event and not item.waiting
         }
         if not checked:
-            return False
-        try:
-            stored = self._transactions.barrier(list(checked.values()))
-        except psycopg.Error as error:
-            self._reconnect_or_raise(error)
-            return self._confirm(items, search_duplicates=search_duplicates)
-        self._needs_barrier, self._flushed_at, changed = False, time.monotonic(), False
+            return
+        while True:
+            try:
+                stored = self._transactions.barrier(list(checked.values()))
+                break
+            except psycopg.Error as error:
+                self._reconnect_or_raise(error)
+        self._needs_barrier = False
+        self._flushed_at = time.monotonic()
+        before = [item.outcome for item in checked]
         for item, event_id in checked.items():
-            item.ledger_outcome, item.unconfirmed = stored.get(event_id), False
+            item.ledger_outcome = stored.get(event_id)
             if item.outcome is None and item.ledger_outcome and not item.in_doubt:
-                item.outcome, changed = DUPLICATE, True
+                item.outcome = DUPLICATE
             elif item.outcome and not item.ledger_outcome:
                 self._reporter.commit_lost(item)
-                item.outcome, item.reverted, changed = HELD if item.reverted else None, True, True
-        return changed
+                item.outcome = HELD if item.reverted else None
+                item.reverted = True
+        if before != [item.outcome for item in checked]:
+            self._plan(items)
 
     def _after_handler_error(self, unit: Unit, running: Unit, error: Exception) -> list[Unit]:
         transactions, item = self._transactions, running[0]
         lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
-        if errors.can_rerun(error) and item.reruns < _MAX_RERUNS:
-            item.reruns += 1
+        if _take_rerun(item, error):
             return [unit]
         # A lost connection or an earlier handler's settings say nothing about this event, unless it fails again.
         suspects_settings = transactions.is_reused and errors.may_be_caused_by_settings(error)
@@ -243,8 +252,7 @@ class Runner:
 
     def _after_ledger_error(self, unit: Unit, error: Exception) -> list[Unit]:
         item = unit[0]
-        if errors.can_rerun(error) and item.reruns < _MAX_RERUNS:
-            item.reruns += 1
+        if _take_rerun(item, error):
             return [unit]
         if timed_out := errors.timed_out(error):
             if errors.sqlstate(error) != errors.LOCK_TIMEOUT:  # possibly a handler's statement_timeout
@@ -269,6 +277,13 @@ class Runner:
         self._transactions.disconnect()
         if not self._transactions.is_reused:
             raise errors.unavailable(error) from error
+
+
+def _take_rerun(item: Item, error: Exception) -> bool:
+    """Use one of the item's immediate retries, if the error calls for it."""
+    allowed = errors.can_rerun(error) and item.reruns < _MAX_RERUNS
+    item.reruns += allowed
+    return allowed
 
 
 def _halves(unit: Unit) -> list[Unit]:

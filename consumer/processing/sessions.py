@@ -1,8 +1,8 @@
 """The Session that a handler receives, and its commit hooks.
 
-Service functions may commit it: that flushes, and the real COMMIT follows when the handler returns. The commit hooks
-run around the real COMMIT. SQLAlchemy has no documented way to fire them, so this module, and no other, uses
-``Session.dispatch``.
+Service functions may commit it: that runs the before_commit hooks and flushes. The real COMMIT and the after_commit
+hooks follow when the handler returns. SQLAlchemy has no documented way to fire hooks, so this module, and no other,
+uses ``Session.dispatch``.
 """
 
 from __future__ import annotations
@@ -27,9 +27,8 @@ _MAX_FLUSHES = 100
 class HandlerSession(Session):
     """A Session inside the consumer's transaction."""
 
-    #: Objects at the last commit(), or None before it. The identity map is weak, and commit hooks may inspect it.
-    _committed_objects: list[object] | None = None
-    #: Since the last commit(), the connection was used for something other than a SELECT.
+    _commit_called = False
+    #: Since the start or the last commit(), the connection was used for something other than a SELECT.
     _may_have_written = False
     _work_discarded = False
 
@@ -37,10 +36,9 @@ class HandlerSession(Session):
         return super().begin(nested=True) if nested else _BeginBlock(self)
 
     def commit(self) -> None:
-        """Flush and expire as a commit does, but leave the transaction open."""
-        self._committed_objects = list(self)
-        _flush_all(self)
-        self._may_have_written = False
+        """Do everything that precedes a COMMIT, and expire objects, but leave the transaction open."""
+        _prepare_commit(self)
+        self._commit_called, self._may_have_written = True, False
         if self.expire_on_commit:
             self.expire_all()
 
@@ -50,9 +48,13 @@ class HandlerSession(Session):
         super().rollback()
 
     def close(self) -> None:
-        """Do nothing if only reads followed a commit(). Otherwise closing discards work, so it is a rollback."""
-        if self._committed_objects is None or self._may_have_written or _has_changes(self):
+        """Release the objects. Closing with uncommitted work discards that work, so it is a rollback."""
+        if self._may_have_written or _has_changes(self):
             self.rollback()
+        elif self._commit_called and has_after_commit_hooks(self):
+            self.expire_all()  # the hooks have yet to run, and could not load detached objects
+        else:
+            self.expunge_all()
 
     def reset(self) -> None:
         self.close()
@@ -114,22 +116,22 @@ class _ScopedFactory(threading.local):
 
 def open_session(config: SessionConfig, connection: sqlalchemy.Connection) -> HandlerSession:
     """Create a Session that joins the connection's transaction."""
-    if config.schema_translate_map:
-        connection.execution_options(schema_translate_map=config.schema_translate_map)
+    if config.engine and (schemas := config.engine.get_execution_options().get("schema_translate_map")):
+        connection.execution_options(schema_translate_map=schemas)
     # close_resets_only: a reference that outlives the handler must not reach the next event's transaction.
     ours = {"bind": connection, "join_transaction_mode": "rollback_only", "autobegin": True, "close_resets_only": False}
     return _session_class(config.classes)(**{**config.options, **ours})
 
 
 def before_commit(session: HandlerSession) -> None:
-    """Run the before_commit hooks and flush.
+    """Run the before_commit hooks and flush, unless the handler's own commit() has left nothing to do.
 
     Raises:
         HandlerMisuse: The handler discarded its work or left the transaction aborted.
     """
-    if session.is_active and not session._work_discarded:
-        session.dispatch.before_commit(session)
-        _flush_all(session)
+    pending = not session._commit_called or session._may_have_written or _has_changes(session)
+    if pending and session.is_active and not session._work_discarded:
+        _prepare_commit(session)
     if session._work_discarded or not session.is_active:
         raise HandlerMisuse(ROLLED_BACK if session._work_discarded else ABORTED)
 
@@ -160,7 +162,7 @@ def most_derived(*classes: type) -> tuple[type, ...]:
 @cache
 def _session_class(classes: tuple[type, ...]) -> type[HandlerSession]:
     def get_bind(self: HandlerSession, *_: object, clause: object = None, **__: object) -> object:
-        if self._committed_objects is not None and not _is_select(clause):
+        if not _is_select(clause):
             self._may_have_written = True
         return self.bind  # a routing Session must not leave the transaction
 
@@ -174,7 +176,8 @@ def _is_select(clause: object) -> bool:
     return getattr(clause, "is_select", False)
 
 
-def _flush_all(session: Session) -> None:
+def _prepare_commit(session: Session) -> None:
+    session.dispatch.before_commit(session)  # before the flush: hooks inspect session.new and session.dirty
     while savepoint := session.get_nested_transaction():
         savepoint.commit()
     for _ in range(_MAX_FLUSHES):

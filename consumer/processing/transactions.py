@@ -23,6 +23,7 @@ from consumer.handlers import Registered
 from consumer.ledger import Claim, Connection, Ledger
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.django_orm import Aliases, AliasFinder
+from consumer.processing.engine_settings import EngineSettings, read_engine_settings
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import Invocation
 from consumer.processing.pipeline import Pipeline, Statement
@@ -40,6 +41,9 @@ _CANCEL_SECONDS = 2.0
 class Transactions:
     """Begins and ends one transaction at a time. It takes a connection when it needs one, and keeps it until `close`.
 
+    Args:
+        application: The engine of ``session_factory``, whose settings handlers get.
+
     Attributes:
         raw: The psycopg connection of the latest transaction.
         is_reused: A handler ran on the connection before this transaction, and may have left session settings.
@@ -47,7 +51,15 @@ class Transactions:
 
     raw: Connection
 
-    def __init__(self, engine: sqlalchemy.Engine, ledger: Ledger, lock_wait: LockWait) -> None:
+    def __init__(
+        self,
+        engine: sqlalchemy.Engine,
+        ledger: Ledger,
+        lock_wait: LockWait,
+        application: sqlalchemy.Engine | None = None,
+    ) -> None:
+        self._application = None if application is engine else application
+        self._settings: EngineSettings | None = None
         self._engine, self._ledger, self._lock_wait = engine, ledger, lock_wait
         self._connection: sqlalchemy.Connection | None = None
         self._alias_finder = AliasFinder()
@@ -82,6 +94,8 @@ class Transactions:
         connection = self._connection
         assert connection is not None
         connection.info[_USED] = True
+        if self._settings and self._settings.local:
+            self._ledger.set_local(self.raw, **self._settings.local)
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
 
@@ -204,11 +218,14 @@ class Transactions:
         return self._connection
 
     def _check_out(self) -> sqlalchemy.Connection:
+        self.is_reused = False
         connection = connect(self._engine)
         raw = self.raw = driver_connection(connection)
         try:
             self._django = self._alias_finder.find(raw)
-        except psycopg.Error as error:
+            self._settings = self._settings or read_engine_settings(self._application, raw)
+            self._settings.configure(raw)
+        except Exception as error:
             connection.invalidate()
             connection.close()
             raise unavailable(error) from error

@@ -628,7 +628,7 @@ def test_rollback_or_close_fails_the_event_with_handler_misuse(
     method: str, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(lambda event, session: getattr(session, method)())
+    consumer.on("credited")(lambda event, session: (credit(event, session), getattr(session, method)()))
     assert Processor(consumer, engine).process(deliveries(entry())) == [RETRY]
     assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
 

@@ -81,11 +81,13 @@ class Bank(ExitStack):
         self.callback(engine.dispose)
         return engine
 
-    def run(self, *handlers: Callable[..., object], raw: bool = False, **options: Any) -> list[Outcome | None]:
+    def run(
+        self, *handlers: Callable[..., object], raw: bool = False, timeout_seconds: float | None = None, **options: Any
+    ) -> list[Outcome | None]:
         """Process one event per handler, as one group. The options are those of `Consumer`."""
         consumer = Consumer("bank", topics=["bank"], **options)
         for number, handler in enumerate(handlers):
-            consumer.on(f"type{number}", raw=raw)(handler)
+            consumer.on(f"type{number}", raw=raw, timeout_seconds=timeout_seconds)(handler)
         return Processor(consumer, self.engine()).process([delivery(f"type{n}", n) for n in range(len(handlers))])
 
     def rows(self, query: str) -> list[tuple[Any, ...]]:

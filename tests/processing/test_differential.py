@@ -131,7 +131,8 @@ class Application:
             session.execute(text(STATEMENTS["conflict" if amount % 2 else "time_zone"]))
 
     def hooks(self, session, wallet, amount):
-        listen(session, "before_commit", lambda _: session.add(Note(body=f"audit {amount}")))
+        session.add(Note(body=f"audited {amount}"))
+        listen(session, "before_commit", lambda _: session.add_all([Note(body="audit") for _ in session.new]))
         listen(session, "after_commit", lambda _: self.log.append(("committed", amount)))
 
     def service(self, session, wallet, amount):
@@ -140,7 +141,9 @@ class Application:
 
 
 def plain_loop(bank, deliveries):
-    application = Application(lambda session: (session.flush(), session.expire_all()))
+    application = Application(
+        lambda session: (session.dispatch.before_commit(session), session.flush(), session.expire_all())
+    )
     engine, outcomes, seen = bank.engine(None), [], set()
     async_engine = create_async_engine(
         "postgresql+psycopg://", async_creator=lambda: psycopg.AsyncConnection.connect(bank.url), poolclass=NullPool

@@ -204,3 +204,22 @@ def test_orm_on_joins_any_alias_and_runs_on_commit(bank, empty_database_url, add
 
     assert bank.run(handle, handle, raw=True) == ["retry", "applied"]
     assert seen == [["1"]]
+
+
+def test_on_commit_callback_reconnects_after_an_outage(bank):
+    connection.ensure_connection()
+    bank.connection.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.connection.info.backend_pid])
+    bank.run(lambda *_: transaction.on_commit(lambda: create("ali")))
+    assert customers(bank) == ["ali"]
+
+
+def test_commit_statement_fails_the_event(bank):
+    assert bank.run(lambda *_: (create("ali"), connection.cursor().execute("COMMIT"))) == ["retry"]
+    assert customers(bank) == []
+
+
+def test_alias_without_a_driver_is_skipped(bank, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings, "legacy", connections.settings["default"] | {"ENGINE": "not.installed"})
+        fail_then_succeed(bank, create)
+    assert customers(bank) == ["1"]

@@ -1,5 +1,7 @@
 """SQLAlchemy's commit and rollback hooks run once, around the real end of the transaction."""
 
+import asyncio
+
 import pytest
 from sqlalchemy.event import listen
 from sqlalchemy.orm import sessionmaker
@@ -22,9 +24,8 @@ def adds(event, session):
     session.add(Note(body="note"))
 
 
-def commits_twice(event, session):
+def commits(event, session):
     adds(event, session)
-    session.commit()
     session.commit()
 
 
@@ -40,11 +41,37 @@ def fail(_):
     raise ValueError("hook failed")
 
 
-@pytest.mark.parametrize("handler", [adds, commits_twice, returns_execute, adds_async])
+@pytest.mark.parametrize("handler", [adds, commits, returns_execute, adds_async])
 def test_commit_hooks_run_once_around_the_real_commit(bank, handler):
     factory, log = observed(bank)
     bank.run(handler, handler, session_factory=factory)
     assert log == [("before_commit", 0), ("after_commit", 1), ("before_commit", 1), ("after_commit", 2)]
+
+
+@pytest.mark.parametrize("handler", [adds, commits, adds_async])
+def test_before_commit_hook_sees_pending_objects(bank, handler):
+    factory = sessionmaker()
+    listen(factory, "before_commit", lambda session: session.add_all([Note(body="audit") for _ in session.new]))
+    bank.run(handler, session_factory=factory)
+    assert sorted(bank.notes) == ["audit", "note"]
+
+
+def test_tasks_started_by_an_async_handlers_hook_are_awaited(bank):
+    sent = []
+
+    async def notify():
+        await asyncio.sleep(0.01)
+        sent.append(len(bank.notes))
+
+    listen(factory := sessionmaker(), "after_commit", lambda _: asyncio.create_task(notify()))
+    bank.run(adds_async, adds_async, session_factory=factory)
+    assert sent == [1, 2]
+
+
+def test_after_commit_hook_times_out(bank, caplog):
+    listen(factory := sessionmaker(), "after_commit", lambda s: s.connection().exec_driver_sql("SELECT pg_sleep(10)"))
+    assert bank.run(adds, session_factory=factory, timeout_seconds=1) == ["applied"]
+    assert [record.exc_info[0].__name__ for record in caplog.records] == ["HandlerTimeout"]
 
 
 FAILURES = {
@@ -53,14 +80,14 @@ FAILURES = {
     "rollback_and_query": lambda session: (session.rollback(), session.get(Wallet, 1)),
     "flush": lambda session: session.add(Wallet(id=1, balance=0)),
     "commit": lambda session: session.execute(ADD_ORPHAN),
-    "before_commit": lambda session: listen(session, "before_commit", fail),
+    "before_commit": lambda session: (listen(session, "before_commit", fail), adds(None, session)),
 }
 
 
 @pytest.mark.parametrize("failure", FAILURES)
 def test_failure_runs_the_rollback_hook_and_no_after_commit_hook(bank, failure):
     def handle(event, session):
-        commits_twice(event, session)
+        commits(event, session)
         FAILURES[failure](session)
 
     factory, log = observed(bank)
@@ -103,13 +130,14 @@ def test_rehearsal_runs_hooks_once(bank, consumer_has_factory):
 
     @consumer.on("noted")
     def handle(event, session):
-        commits_twice(event, session)
+        commits(event, session)
         if event.payload["fails"]:
             raise Reject("no")
 
     events = [Event(topic="bank", type="noted", payload={"fails": fails}) for fails in (False, True)]
     Rehearsal(consumer, factory).deliver(*events, shuffled=False, strict=False)
-    assert log == ([("before_commit", 0), ("after_commit", 1), ("after_rollback", 1)] if consumer_has_factory else [])
+    expected = [("before_commit", 0), ("after_commit", 1), ("before_commit", 1), ("after_rollback", 1)]
+    assert log == (expected if consumer_has_factory else [])
 
 
 def test_rehearsal_raises_a_hooks_error(bank):

@@ -80,3 +80,16 @@ def test_events_of_different_keys_run_in_stream_order(bank):
     keys = ["order-1", "invoice-1", "order-2", "invoice-2"]
     Processor(consumer, bank.engine()).process([delivery("created", key=key) for key in keys])
     assert calls == keys
+
+
+def test_failure_lost_in_a_failover_is_recorded_again(bank):
+    failovers = ["once"]
+
+    def fail_over(event, connection):
+        if failovers:  # the standby lacks everything that this group has committed
+            failovers.clear()
+            bank.connection.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.info.backend_pid])
+            bank.connection.execute("TRUNCATE processed_messages, message_failures")
+
+    assert bank.run(lambda *_: 1 / 0, fail_over, raw=True) == ["retry", "applied"]
+    assert bank.failures == [("ZeroDivisionError", 1)]

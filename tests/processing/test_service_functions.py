@@ -104,3 +104,13 @@ def test_session_is_unusable_in_a_later_event(bank):
     kept = []
     outcomes = bank.run(lambda event, session: kept.append(session), lambda event, session: commits(kept[0]))
     assert (outcomes, bank.failures) == (["applied", "retry"], [("InvalidRequestError", 1)])
+
+
+def test_closing_after_reads_releases_objects_and_applies_the_event(bank):
+    def handle(event, session):
+        with session:
+            wallet = session.get(Wallet, 1)
+        assert wallet not in session
+        commits(session)
+
+    assert (bank.run(handle), bank.notes) == (["applied"], ["service"])

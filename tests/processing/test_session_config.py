@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import json
+from decimal import Decimal
+from functools import partial
 from typing import Annotated
 
 import pytest
 import sqlmodel
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, func, literal, select
+from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.event import listen
-from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlmodel.ext.asyncio.session import AsyncSession as SQLModelAsyncSession
 
 from consumer import Consumer
 from outbox import SettingsError
+from outbox.errors import DatabaseUnavailable
 from tests.processing.bank import Note, Wallet
 
 #: Has no tables, so any use of it fails.
@@ -118,3 +123,29 @@ def test_annotation_chooses_the_class_with_or_without_a_factory(bank, handler):
     bank.run(handler)
     bank.run(handler, session_factory=factory)
     assert (bank.column("SELECT balance FROM wallets WHERE id = 1"), len(commits)) == ([2], 1)
+
+
+@pytest.mark.parametrize(
+    ("create", "maker"), [(create_engine, sessionmaker), (create_async_engine, async_sessionmaker)]
+)
+@pytest.mark.parametrize("as_execution_option", [False, True])
+def test_handlers_inherit_the_engines_settings(bank, create, maker, as_execution_option):
+    level = {"isolation_level": "SERIALIZABLE"}
+    engine = create(
+        bank.url.replace("postgresql:", "postgresql+psycopg:"),
+        connect_args={"options": "-c TimeZone=Asia/Riyadh -c search_path=tenant"},
+        json_serializer=partial(json.dumps, default=float),
+        json_deserializer=partial(json.loads, parse_float=Decimal),
+        **({"execution_options": level} if as_execution_option else level),
+    )
+    settings, seen = map(func.current_setting, ("transaction_isolation", "TimeZone", "search_path")), []
+    query = select(*settings, literal([Decimal("0.1")], JSONB))
+    bank.run(*[lambda _, session: seen.extend(session.execute(query))] * 2, session_factory=maker(engine))
+    assert seen == [("serializable", "Asia/Riyadh", "tenant", [Decimal("0.1")])] * 2
+
+
+def test_no_handler_runs_while_the_engines_settings_are_unknown(bank):
+    engine = create_engine(bank.url.replace("postgresql:", "postgresql+psycopg:"), connect_args={"user": "missing"})
+    with pytest.raises(DatabaseUnavailable, match="session_factory"):
+        bank.run(lambda _, session: session.add(Note(body="note")), session_factory=sessionmaker(engine))
+    assert (bank.notes, bank.failures) == ([], [])

@@ -1,0 +1,95 @@
+"""Carry the settings of the application's engine over to handlers, which run on the consumer's connection.
+
+Service functions rely on them: at a lower isolation level they would silently lose updates. Settings can come from the
+URL, connect_args or listeners, so they are read from a real connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any
+
+import sqlalchemy
+from psycopg import IsolationLevel
+from psycopg.rows import tuple_row
+from psycopg.types.json import set_json_dumps, set_json_loads
+
+from consumer.ledger import Connection
+from consumer.processing.errors import brief
+from outbox.errors import DatabaseUnavailable
+
+_log = logging.getLogger("consumer.process")
+
+_NAMES = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
+_QUERY = "SELECT " + ", ".join(f"current_setting('{name}')" for name in _NAMES)
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSettings:
+    """The differences between the application's engine and the consumer's connection.
+
+    Attributes:
+        local: PostgreSQL settings to apply in each handler's transaction.
+    """
+
+    isolation_level: IsolationLevel | None = None
+    local: dict[str, str] = field(default_factory=dict)
+    dialect: sqlalchemy.Dialect | None = None
+
+    def configure(self, raw: Connection) -> None:
+        """Apply the client-side settings to an idle connection."""
+        if self.isolation_level:
+            raw.isolation_level = self.isolation_level
+        # SQLAlchemy has no public accessors for these arguments of create_engine().
+        if dumps := getattr(self.dialect, "_json_serializer", None):
+            set_json_dumps(dumps, raw)
+        if loads := getattr(self.dialect, "_json_deserializer", None):
+            set_json_loads(loads, raw)
+
+
+def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> EngineSettings:
+    """Compare the engine of ``session_factory`` with the consumer's idle connection.
+
+    Raises:
+        DatabaseUnavailable: The engine cannot connect.
+    """
+    if engine is None:
+        return EngineSettings()
+    if engine.dialect.name != "postgresql" or engine.url.database not in (None, raw.info.dbname):
+        _log.warning(
+            "session_factory is bound to database %r, but handlers use the consumer's database %r and its settings",
+            engine.url.database, raw.info.dbname, extra={"action": "session_factory_mismatch"},
+        )  # fmt: skip
+        return EngineSettings(dialect=engine.dialect)
+    try:
+        if engine.dialect.is_async:
+            with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop already
+                theirs = thread.submit(asyncio.run, sqlalchemy.util.greenlet_spawn(_query, engine)).result()
+        else:
+            theirs = _query(engine)
+    except Exception as error:
+        raise DatabaseUnavailable(f"cannot read the settings of session_factory's engine: {brief(error)}") from error
+    with raw.transaction():
+        [ours] = raw.cursor(row_factory=tuple_row).execute(_QUERY)
+    local = {name: value for name, value, own in zip(_NAMES, theirs, ours, strict=True) if value != own}
+    levels = (
+        local.pop("transaction_isolation", ours[0]),
+        engine.get_execution_options().get("isolation_level", ""),
+        ours[0],
+    )
+    known = (IsolationLevel.__members__.get(level.upper().replace(" ", "_")) for level in levels)
+    return EngineSettings(max(filter(None, known)), local, engine.dialect)  # the strictest
+
+
+def _query(engine: sqlalchemy.Engine) -> Any:
+    pool = engine.pool.recreate()  # pooled connections may belong to another process or event loop
+    try:
+        with closing(pool.connect()) as connection, closing(connection.cursor()) as cursor:
+            cursor.execute(_QUERY)
+            return cursor.fetchone()
+    finally:
+        pool.dispose()
