@@ -76,7 +76,9 @@ class Runner:
         self._reporter, self._callbacks, self._durable = reporter, callbacks, durable
         self._is_traced = is_traced()
         self._queue: deque[Unit] = deque()
-        self._needs_barrier = False
+        self._items: Sequence[Item] = ()
+        self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
+        self._needs_barrier = False  # one that checks the whole group
         self._flushed_at = time.monotonic()
         self.single_seconds = 0.0
 
@@ -86,9 +88,10 @@ class Runner:
         Raises:
             DatabaseUnavailable: Acknowledge nothing, and run the same items again later.
         """
+        self._items = items
         try:
             self._confirm(items)  # outcomes from before an outage
-            self._plan(items)
+            self._plan()
             searched_duplicates = False
             while self._has_work():
                 unit, started = self._queue.popleft(), time.monotonic()
@@ -100,15 +103,18 @@ class Runner:
                     searched_duplicates = True
                     self._confirm(items, search_duplicates=True)
                 elif not self._transactions.is_connected or (self._needs_barrier and not self._queue):
-                    # After a lost connection, lost commits must run again before any later event does.
                     self._confirm(items)
+                elif self._unflushed and not self._transactions.is_chained:
+                    # Lost commits must run again before any later event does, and a pooler reveals a crash only to a
+                    # client with an open transaction.
+                    self._confirm(self._unflushed)
             if self._needs_barrier:
                 self._confirm(items)
         finally:
             self._transactions.close()
 
-    def _plan(self, items: Sequence[Item]) -> None:
-        self._queue = deque(plan([item for item in items if item.outcome is None]))
+    def _plan(self) -> None:
+        self._queue = deque(plan([item for item in self._items if item.outcome is None]))
 
     def _has_work(self) -> bool:
         return bool(self._queue) and (self._queue[0][0].failure is not None or not self._callbacks.stopping())
@@ -185,7 +191,9 @@ class Runner:
             self._flushed_at = time.monotonic()
         for item, outcome in outcomes.items():
             # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
-            self._needs_barrier |= not durable or (outcome is DUPLICATE and not item.waiting)
+            if not durable or (outcome is DUPLICATE and not item.waiting):
+                self._unflushed.append(item)
+                self._needs_barrier = True
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
         self._reporter.committed(outcomes)
 
@@ -217,7 +225,8 @@ class Runner:
                 break
             except psycopg.Error as error:
                 self._reconnect_or_raise(error)
-        self._needs_barrier = False
+        self._needs_barrier = items is not self._items
+        self._unflushed = []
         self._flushed_at = time.monotonic()
         before = [item.outcome for item in checked]
         for item, event_id in checked.items():
@@ -229,7 +238,7 @@ class Runner:
                 item.outcome = HELD if item.reverted else None
                 item.reverted = True
         if before != [item.outcome for item in checked]:
-            self._plan(items)
+            self._plan()
 
     def _after_handler_error(self, unit: Unit, running: Unit, error: Exception) -> list[Unit]:
         transactions, item = self._transactions, running[0]

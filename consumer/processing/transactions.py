@@ -72,6 +72,11 @@ class Transactions:
     def is_connected(self) -> bool:
         return self._connection is not None and not self.raw.closed
 
+    @property
+    def is_chained(self) -> bool:
+        """Whether the last commit began the next transaction, and that is still open."""
+        return self._begun is not None and self.is_connected
+
     def begin(self, unit: Unit) -> Claim | None:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         if self._begun and self._begun[0] is not unit:

@@ -37,7 +37,7 @@ def _placeholder_engine() -> sqlalchemy.Engine:
 class SessionTransactions:
     """Replaces `Transactions`: each transaction is a savepoint in the test's Session, plus the ledger in memory."""
 
-    is_connected, is_reused = True, False
+    is_connected, is_chained, is_reused = True, True, False
 
     def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
         self._factory, self._ledger = factory, ledger
