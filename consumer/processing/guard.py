@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 import threading
 import traceback
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, ClassVar
 
 import psycopg
 from psycopg import sql
+from psycopg.abc import AdaptContext
 from psycopg.pq import TransactionStatus
 
 from consumer.ledger import Connection, Ledger
@@ -30,7 +31,6 @@ _ENDS_TRANSACTION = re.compile(
     r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
     re.IGNORECASE | re.DOTALL,
 )
-_WRITES_WITHOUT_RESULT = re.compile(r"\s*(insert|update|delete|merge)\b(?!.*\breturning\b)", re.IGNORECASE | re.DOTALL)
 _MAX_CHAINED_ERRORS = 100
 
 
@@ -108,6 +108,13 @@ class Guard:
             raw.lock.locked() or raw.pgconn.transaction_status == TransactionStatus.ACTIVE or raw.pgconn.pipeline_status
         )
 
+    def defer(self, context: AdaptContext, query: str, parameters: Any) -> bool:
+        """Capture a statement in `deferred`, if it is a write without a result. Return whether it was captured."""
+        # Cursor subclasses may bind parameters differently, or trace statements.
+        if parameters and self._factories[1] is psycopg.Cursor and _is_write_without_result(query):
+            self.deferred, self._deferred_query = bind(context, query, parameters), (query, parameters)
+        return self.deferred is not None
+
     @classmethod
     def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
         """Check a statement before `cursor` executes it. Return True if it was deferred."""
@@ -125,19 +132,23 @@ class Guard:
         if guard.deferred:  # it was not the last statement after all
             guard.deferred = None
             psycopg.Cursor(cursor.connection).execute(*guard._deferred_query)
-        elif guard.deferring and parameters and isinstance(text, str) and _WRITES_WITHOUT_RESULT.match(text):
-            guard.deferred, guard._deferred_query = bind(cursor, text, parameters), (text, parameters)
+        elif guard.deferring and isinstance(text, str):
+            guard.defer(cursor, text, parameters)
         guard.used, guard.deferring = True, False
         return guard.deferred is not None
 
 
+@lru_cache(maxsize=1024)
+def _is_write_without_result(query: str) -> bool:
+    return bool(re.match(r"\s*(insert|update|delete|merge)\b(?!.*\breturning\b)", query, re.IGNORECASE | re.DOTALL))
+
+
 @cache
 def guarded_cursor(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
-    can_defer = base is psycopg.Cursor  # subclasses may bind parameters differently, or trace statements
 
     class GuardedCursor(base):  # type: ignore[misc, valid-type]  # the base is only known at run time
         def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
-            if Guard.intercept(self, query, params if can_defer else None):
+            if Guard.intercept(self, query, params):
                 return self
             return super().execute(query, params, **options)
 

@@ -22,6 +22,7 @@ from consumer.processing.errors import brief
 from consumer.processing.guard import Guard
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.pipeline import Statement
+from consumer.processing.text_statements import driver_sql
 from consumer.processing.timeouts import Watch
 from outbox.envelope import Envelope, encode_json
 from outbox.errors import HandlerMisuse, SettingsError
@@ -149,12 +150,7 @@ class Invocation:
         if guard:
             guard.refuse_unfinished_command()
         if isinstance(result, Execute):
-            if session:
-                session.flush()
-            # Given a list of parameters, SQLAlchemy checks the row counts.
-            if guard and self._may_defer and (self._handler.raw or isinstance(result.parameters, Mapping)):
-                guard.deferring = not guard.used
-            execute(result, self._target)
+            self._execute_last(result)
             result = None
         elif result is not None:
             _refuse_unexecuted(result)
@@ -164,6 +160,18 @@ class Invocation:
         if guard and not self._connection.in_nested_transaction():
             self._connection.commit()  # runs the engine's hooks; the guard suppresses the driver's commit
         return encoded
+
+    def _execute_last(self, last: Execute) -> None:
+        guard, session, is_raw = self._guard, self._session, self._handler.raw
+        if session:
+            session.flush()
+        # Given a list of parameters, SQLAlchemy checks the row counts.
+        if guard and not guard.used and self._may_defer and (is_raw or isinstance(last.parameters, Mapping)):
+            query = driver_sql(last.statement, session, self._connection) if session and not is_raw else None
+            if query and guard.defer(self._raw, query, last.parameters):
+                return
+            guard.deferring = True
+        execute(last, self._target)
 
 
 def execute(last: Execute, target: Any) -> None:

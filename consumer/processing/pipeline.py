@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 import psycopg
+from psycopg.abc import AdaptContext
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
@@ -110,8 +111,8 @@ class Pipeline:
         return kind(reply.error_message.decode(errors="replace"), info=reply)
 
 
-def bind(cursor: psycopg.Cursor[Any], query: str, parameters: Any) -> Statement | None:
-    """Encode a query as `cursor` would. Return None for unusual input, which psycopg should handle or reject itself."""
+def bind(context: AdaptContext, query: str, parameters: Any) -> Statement | None:
+    """Encode a query as psycopg would. Return None for unusual input, which psycopg should handle or reject itself."""
     converted = _numbered(query)
     if converted is None:
         return None
@@ -120,7 +121,7 @@ def bind(cursor: psycopg.Cursor[Any], query: str, parameters: Any) -> Statement 
         parameters = dict(enumerate(parameters))
     if not isinstance(parameters, Mapping) or not all(key in parameters for key in keys):
         return None
-    transformer = Transformer(cursor)
+    transformer = Transformer(context)
     values = transformer.dump_sequence([parameters[key] for key in keys], [PyFormat.AUTO] * len(keys))
     return Statement(text.encode(transformer.encoding), values, transformer.types, transformer.formats)
 

@@ -1,8 +1,8 @@
 """The Session that a handler receives, and its commit hooks.
 
 Service functions may commit it: that runs the before_commit hooks and flushes. The real COMMIT and the after_commit
-hooks follow when the handler returns. SQLAlchemy has no documented way to fire hooks, so this module, and no other,
-uses ``Session.dispatch``.
+hooks follow when the handler returns. SQLAlchemy has no documented way to fire hooks, so this module uses
+``Session.dispatch``.
 """
 
 from __future__ import annotations
