@@ -1,5 +1,5 @@
-"""The web pages of `outbox dashboard`: how things stand, and what a person does about it.
+"""The web interface of `outbox dashboard`: status pages and operator actions.
 
-They show what `outbox.operations`, `outbox.doctor` and the commands of `consumer` know, and do what these do: there is no SQL here,
-no Redis command, and no second opinion. Needs the extra `dashboard`.
+The pages delegate to `outbox.operations`, `outbox.doctor` and the `consumer` commands, and have no SQL, Redis commands
+or diagnostics of their own. Requires the `dashboard` extra.
 """

@@ -1,4 +1,4 @@
-"""The pages that only show: overview, topics, jobs, the doctor's findings; and what every page has in common."""
+"""The application factory, read-only pages, error handlers and template filters."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from outbox.words import lasting, one_line, plain
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Where the pages' numbers come from."""
+    """The data sources of the pages."""
 
     look: Callable[[watch.Look | None], watch.Look]
     queues: Callable[[], list[operations.QueueStatus]]
@@ -39,7 +39,7 @@ class Sources:
 
     @classmethod
     def of(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
-        """The servers that the settings name."""
+        """Create sources that query the configured servers."""
         return cls(
             lambda before: watch.look(settings, consumer_schema, before),
             lambda: operations.queues(settings, consumer_schema),
@@ -56,13 +56,13 @@ def create_app(
     sources: Sources | None = None,
     history: History | None = None,
 ) -> Flask:
-    """The dashboard as a WSGI application.
+    """Create the dashboard's WSGI application.
 
     Args:
-        token: what people log in with.
-        consumer_schema: where the consumers' tables are, if they are in the same database.
-        sources: default: the servers that the settings name.
-        history: what the sparklines begin with; default: nothing.
+        token: The login token.
+        consumer_schema: Schema of the consumer tables, if they are in the same database.
+        sources: Data sources. Defaults to the configured servers.
+        history: Initial sparkline data. Empty by default.
     """
     app = Flask(__name__)
     settings = impatient(settings)
@@ -171,9 +171,9 @@ def create_app(
     return app
 
 
-#: Topics on the overview, and on their own page.
+#: Maximum topics on the overview and on the topics page.
 _FOREMOST, _SHOWN = 20, 100
-#: How long the outbox is searched for an event whose id does not say when it was made.
+#: Time limit for searching the outbox by key, or by an ID without a timestamp.
 _SEARCH_SECONDS = 5.0
 _ERRORS = {
     401: ("You are logged out", "Nothing was changed. Log in, and try again."),
@@ -187,26 +187,26 @@ _ERRORS = {
 }
 
 
-# --- how things look -------------------------------------------------------------------------------------------------------
+# --- formatting -------------------------------------------------------------------------------------------------------
 
 
 def _shown(value: object) -> object:
-    """Whatever a template prints: a stranger's text may not turn the line around, or hide a part of itself."""
+    """Sanitize template output, so that untrusted text cannot change the text direction or hide characters."""
     return plain(value) if type(value) is str else "-" if value is None else value
 
 
 def _exact(value: object) -> str:
-    """For a form, which must send back what it got."""
-    return Markup(escape(value))  # it is escaped
+    """Apply only HTML escaping, for form values that must round-trip unchanged."""
+    return Markup(escape(value))  # safe: escaped first
 
 
 def _lines(text: str) -> str:
-    """Like any other text, but that its lines are lines."""
+    """Sanitize text, preserving line breaks."""
     return Markup("\n").join(map(plain, text.split("\n")))
 
 
 def _moment(instant: datetime) -> str:
-    """To the millisecond."""
+    """Format a time with millisecond precision."""
     utc = instant.astimezone(UTC)
     shown = f"{utc:%Y-%m-%d %H:%M:%S}.{utc.microsecond // 1000:03} UTC"
     return Markup('<time datetime="{}">{}</time>').format(utc.isoformat(), shown)
@@ -231,14 +231,14 @@ def _when(instant: datetime | str | None) -> str:
     return Markup('<time datetime="{}">{}</time>').format(utc.isoformat(), utc.strftime("%Y-%m-%d %H:%M:%S UTC"))
 
 
-#: Width and height of a sparkline, in its own units; and the time that it shows.
+#: Sparkline size in SVG user units.
 _WIDTH, _HEIGHT = 240, 40
-#: The time that it shows at most, and at least.
+#: Maximum and minimum time span of a sparkline.
 _LONGEST_SECONDS, _SHORTEST_SECONDS = 600.0, 60.0
 
 
 def _spark(points: list[tuple[float, float]]) -> str:
-    """The points of a line, for an SVG; empty where there is no line yet."""
+    """Return SVG polyline points, or an empty string for fewer than two samples."""
     points = [(at, number) for at, number in points if at >= time.monotonic() - _LONGEST_SECONDS]
     if len(points) < 2:
         return ""

@@ -1,9 +1,9 @@
-"""Who may see and change things.
+"""Dashboard authentication and request protection.
 
-* Whoever knows the token gets a signed cookie that is good until the process ends. Requests with a name in their Host header that is
-  not ours are refused: a page of somebody else's whose name leads to 127.0.0.1 (DNS rebinding) gets nothing.
-* What changes something is a POST with a token against forgery (Flask-WTF), and nothing else is. In read-only mode there are none.
-* Browsers load nothing from elsewhere, run no inline script, and show no page of ours in a frame.
+* Logging in with the token sets a signed cookie, valid for 12 hours or until the process exits.
+* Requests with an unknown Host name are rejected, which prevents DNS rebinding.
+* Every data change is a POST with a CSRF token (Flask-WTF). Read-only mode rejects these requests.
+* The content security policy forbids external resources, inline scripts and framing.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ _HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-#: What everybody may ask for who can reach us.
+#: Endpoints that need no login.
 _OPEN = frozenset({"login", "static"})
 _SESSION = timedelta(hours=12)
-#: Characters of an address that is remembered during the login: browsers drop cookies of more than 4096 bytes, and what the login
-#: needs is in the same one.
+#: Maximum characters of the URL saved during login. It shares the session cookie, and browsers drop cookies over 4096
+#: bytes.
 _LONGEST_WANTED = 2000
 
 
 class Attempts:
-    """Wrong tokens by address: after so many within a time nobody there may try, not even with the right one.
+    """A login rate limit per client address. A blocked address is rejected even with the correct token.
 
     Args:
-        most: wrong ones within `seconds`.
-        addresses: how many are remembered; the one that was wrong longest ago is forgotten first.
+        most: Failed attempts within `seconds` that block an address.
+        addresses: Maximum addresses tracked. The one that failed least recently is evicted first.
     """
 
     def __init__(self, most: int = 10, seconds: float = 60, addresses: int = 10_000) -> None:
@@ -57,13 +57,13 @@ class Attempts:
         self._lock = threading.Lock()
 
     def wait_seconds(self, address: str) -> float:
-        """How long to wait before the next one; 0: not at all."""
+        """Return the time until the next attempt is allowed, or 0."""
         with self._lock:
             recent = self._recent(address)
             return recent[-self._most] + self._seconds - time.monotonic() if len(recent) >= self._most else 0
 
     def failed(self, address: str) -> None:
-        """A wrong token came from there."""
+        """Record a failed attempt."""
         with self._lock:
             self._wrong[address] = [*self._recent(address), time.monotonic()]
             self._wrong.move_to_end(address)
@@ -76,18 +76,18 @@ class Attempts:
 
 
 def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
-    """Put all of it before the pages of `app`, and the pages to log in and out into it."""
+    """Install the request checks, security headers, and login and logout routes on `app`."""
     address = urlsplit(settings.dashboard_url or "")
     attempts = Attempts()
     app.config.update(
         SECRET_KEY=secrets.token_bytes(32),
-        SESSION_COOKIE_NAME=f"outbox_dashboard_{settings.dashboard_port}",  # cookies do not keep ports apart
+        SESSION_COOKIE_NAME=f"outbox_dashboard_{settings.dashboard_port}",  # cookies are not scoped by port
         SESSION_COOKIE_HTTPONLY=True,
         SESSION_COOKIE_SAMESITE="Strict",
         SESSION_COOKIE_SECURE=address.scheme == "https",
         PERMANENT_SESSION_LIFETIME=_SESSION,
-        SESSION_REFRESH_EACH_REQUEST=False,  # a late answer would log in again who has logged out meanwhile
-        WTF_CSRF_TIME_LIMIT=None,  # it is as old as the session: a page may be open for hours
+        SESSION_REFRESH_EACH_REQUEST=False,  # a late response could otherwise undo a logout
+        WTF_CSRF_TIME_LIMIT=None,  # valid for the session: a page may be open for hours
         MAX_CONTENT_LENGTH=2**20,
         MAX_FORM_PARTS=5000,
     )
@@ -102,9 +102,10 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
             if request.method != "GET":
                 abort(401)
             if request.headers.get("Sec-Fetch-Site") == "cross-site":
-                # Who follows a link from elsewhere comes without his cookie, which the same page loaded anew by itself gets.
+                # Cross-site navigation omits the SameSite cookie. This page reloads itself so that the browser sends
+                # it.
                 return render_template("again.html")
-            wanted = "/" + request.url.removeprefix(request.host_url)  # with its escapes, such as of line ends
+            wanted = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
             if request.endpoint and len(wanted) <= _LONGEST_WANTED:
                 session["wanted"] = wanted
             return redirect(url_for("login"), 303)
@@ -145,7 +146,7 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
 
 
 def _is_ours(host: str, name: str | None) -> bool:
-    """Whether a Host header is an address, which nobody can make lead elsewhere, or a name of ours."""
+    """Return whether the host is localhost, the configured name, or an IP address, which cannot be rebound."""
     found = (urlsplit(f"//{host}").hostname or "").rstrip(".")
     if found in ("localhost", name):
         return True

@@ -1,4 +1,4 @@
-"""Jobs: the queues, what is in them, and one job with what can be done about it, by `consumer.jobs`."""
+"""Pages for browsing queues and for viewing and cancelling jobs, built on `consumer.jobs`."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from outbox.errors import SettingsError
 from outbox.operations import QueueStatus
 from outbox.settings import DashboardSettings
 
-#: Jobs on a page.
+#: Jobs per page.
 _SHOWN: Final = 100
 
 
 def pages(settings: DashboardSettings, schema: str, queues: Callable[[], Seen[list[QueueStatus]]]) -> Blueprint:
-    """The pages below ``/jobs``."""
+    """Create the blueprint for ``/jobs``."""
     found = Blueprint("jobs", __name__, url_prefix="/jobs")
 
     def known(desk: Desk, queue: str, id: uuid.UUID) -> tuple[Job, str | None]:
-        """The job, and the consumer in whose ledger it would be cancelled."""
+        """Return the job and the consumer whose ledger would record its cancellation."""
         if queue not in desk.owners:
             abort(404)
         owners = sorted(desk.owners[queue])
@@ -74,7 +74,7 @@ def pages(settings: DashboardSettings, schema: str, queues: Callable[[], Seen[li
 
     @found.get("/<queue>/<uuid:id>/cancel")
     def confirm(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        """What would come of it; nothing does yet."""
+        """Preview the cancellation."""
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
         with opened(settings, schema) as desk:

@@ -1,4 +1,4 @@
-"""Dead letters: search, look, and have them tried again or thrown away, by `consumer.dead_letters`."""
+"""Pages for searching, viewing, requeuing and discarding dead letters, built on `consumer.dead_letters`."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from outbox.settings import DashboardSettings
 from outbox.store import Store
 from outbox.transport.base import CONSUMER_NAME
 
-#: Letters on a page.
+#: Dead letters per page.
 _SHOWN: Final = 100
-#: How long a page may take that changes something, before it says how far it is; and one that only looks ahead.
+#: Time limits for an action and for its preview, after which the page reports partial progress.
 _WORK_SECONDS, _FORESEE_SECONDS = 10.0, 1.0
-#: What a search may say, as `consumer dead list` takes it.
+#: Search filters, as in `consumer dead list`.
 _WORDS: Final = ("reason", "type", "topic", "key", "since", "until")
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What can be done to letters, in words."""
+    """The display text of a dead-letter action."""
 
     name: str
     verb: str
@@ -54,7 +54,7 @@ _ACTIONS: Final = {
 
 
 def pages(settings: DashboardSettings, schema: str) -> Blueprint:
-    """The pages below ``/dead``."""
+    """Create the blueprint for ``/dead``."""
     found = Blueprint("dead", __name__, url_prefix="/dead")
 
     @contextmanager
@@ -104,14 +104,14 @@ def pages(settings: DashboardSettings, schema: str) -> Blueprint:
 
     @found.get("/<name>/<any(requeue, discard):what>")
     def confirm(name: str, what: str) -> ResponseReturnValue:
-        """What would happen to how many; nothing does yet."""
+        """Preview the action and the number of dead letters affected."""
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
         with opened(name) as (connection, operations):
             with schemas.answering(connection, ANSWER_SECONDS):
                 now = operations.now(connection)
                 selection = _searched(connection, operations)
-                # What dies from now on was not asked about.
+                # Exclude events dead-lettered after this preview.
                 until = min(now, selection.until or now)
                 chosen = choose(connection, operations, replace(selection, until=until))
             foreseen = Progress()
@@ -124,7 +124,7 @@ def pages(settings: DashboardSettings, schema: str) -> Blueprint:
 
     @found.post("/<name>/<any(requeue, discard):what>")
     def act(name: str, what: str) -> ResponseReturnValue:
-        """Do it, for so long as a person waits; the page has a button for the rest."""
+        """Run the action up to the time limit. The result page has a button to continue."""
         with opened(name) as (connection, operations):
             chosen = choose(connection, operations, _searched(connection, operations))
             steps = (requeue if what == "requeue" else discard)(connection, operations, chosen)
@@ -138,7 +138,7 @@ def pages(settings: DashboardSettings, schema: str) -> Blueprint:
 
 
 def _taken(steps: Iterator[Progress], seconds: float) -> Progress:
-    """How far the steps come within that time."""
+    """Run steps until `seconds` have passed, and return the latest progress."""
     end = time.monotonic() + seconds
     progress = next(steps, Progress())
     while time.monotonic() < end and (more := next(steps, None)):
@@ -147,13 +147,13 @@ def _taken(steps: Iterator[Progress], seconds: float) -> Progress:
 
 
 def _search() -> dict[str, str]:
-    """What the search says, without what it leaves open."""
+    """Return the request's non-empty search filters."""
     return {word: value for word in _WORDS if (value := request.values.get(word, "").strip())}
 
 
 def _searched(connection: Connection, operations: Operations) -> Selection:
-    """The letters that are ticked, or else those that the search finds."""
+    """Select the checked dead letters, or else those that match the search."""
     search, ids = _search(), request.values.getlist("id") or None
     reason, type, topic, key, since, until = (search.get(word) for word in _WORDS)
-    everything = request.method == "GET"  # which changes nothing
+    everything = request.method == "GET"  # GET is read-only, so it needs no filter
     return selection_of(connection, operations, ids, reason, type, topic, key, since, until, all_of_them=everything)

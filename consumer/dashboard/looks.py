@@ -1,4 +1,4 @@
-"""Questions that take long when a server hangs, asked beside the pages: no page waits for more than a moment."""
+"""Cached background queries, so that an unresponsive server does not block pages."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
-#: How long a page waits for an answer that is under way.
+#: Time that a page waits for a running query.
 PATIENCE_SECONDS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class Seen(Generic[T]):
-    """What is known.
+    """A cached query result.
 
     Attributes:
-        answer: the last one that there was; None: there never was one.
-        age_seconds: how old it is.
-        error: why there is no newer one.
+        answer: The last successful result, if any.
+        age_seconds: The age of that result.
+        error: The reason that no newer result is available.
     """
 
     answer: T | None
@@ -39,9 +39,9 @@ class Seen(Generic[T]):
 
 
 class Look(Generic[T]):
-    """One question, asked by a thread of its own whenever somebody wants to know and the answer is not fresh.
+    """A cached query that is refreshed in a background thread when a caller finds it stale.
 
-    However many want to know, it is asked once at a time.
+    At most one refresh runs at a time.
     """
 
     def __init__(self, question: Callable[[], T], fresh_seconds: float) -> None:
@@ -53,7 +53,7 @@ class Look(Generic[T]):
         self._error: str | None = None
 
     def newest(self, patience_seconds: float = PATIENCE_SECONDS) -> Seen[T]:
-        """What is known, after waiting for what is being asked, but not for longer than that since it was asked."""
+        """Return the latest result, waiting for a refresh until `patience_seconds` after it started."""
         with self._changed:
             now = time.monotonic()
             if self._began_at is None and now - self._ended_at >= self._fresh_seconds:
@@ -69,7 +69,7 @@ class Look(Generic[T]):
 
     @property
     def last(self) -> T | None:
-        """The last answer, at once."""
+        """The cached result, without waiting or refreshing."""
         with self._changed:
             return self._answer
 
@@ -79,7 +79,7 @@ class Look(Generic[T]):
             answer = self._question()
         except (psycopg.Error, OutboxError) as failure:
             error = one_line(failure)
-        except Exception:  # a page that says so is better than one that waits for ever
+        except Exception:  # report the failure, or the refresh would never finish
             _log.exception("a look failed", extra={"action": "dashboard_look_failed"})
             error = "the look failed, and the log of the dashboard says why"
         with self._changed:
@@ -90,11 +90,11 @@ class Look(Generic[T]):
 
 
 class History:
-    """Numbers of the last minutes, for sparklines; gone with the process.
+    """Recent samples for sparklines, held in memory.
 
     Args:
-        points: how many are kept of each.
-        every_seconds: time between two of them; what comes sooner takes the newest one's place.
+        points: Samples retained per series.
+        every_seconds: The sample interval. A sample that arrives sooner replaces the newest one.
     """
 
     def __init__(self, points: int = 120, every_seconds: float = 5.0) -> None:
@@ -103,7 +103,7 @@ class History:
         self._lock = threading.Lock()
 
     def add(self, numbers: Mapping[str, float], at: float | None = None) -> None:
-        """Remember what is so now, by name; `at`: on a clock that never goes back, in seconds."""
+        """Record a value per series name. `at` is monotonic time in seconds."""
         now = time.monotonic() if at is None else at
         with self._lock:
             if len(self._samples) > 1 and now - self._samples[-2][0] < self._every_seconds:
@@ -111,7 +111,7 @@ class History:
             self._samples.append((now, numbers))
 
     def of(self, name: str) -> Iterator[tuple[float, float]]:
-        """Times and numbers, oldest first."""
+        """Return (time, value) pairs, oldest first."""
         with self._lock:
             samples = list(self._samples)
         return ((at, numbers[name]) for at, numbers in samples if name in numbers)

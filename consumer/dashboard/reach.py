@@ -1,4 +1,4 @@
-"""PostgreSQL, for pages that ask it themselves: an error soon is better than an answer late."""
+"""PostgreSQL connections with short timeouts, for pages that query the database directly."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from consumer.ledger import Connection
 from outbox import schema as schemas
 from outbox.settings import DashboardSettings
 
-#: How long a server may take to let us in, and to answer.
+#: Connection and query timeouts.
 _CONNECT_SECONDS, ANSWER_SECONDS = 3, 5.0
 
 
 def impatient(settings: DashboardSettings) -> DashboardSettings:
-    """The same, but that no server is waited for long unless the address says so."""
+    """Return the settings with a short connection timeout, unless the URL specifies one."""
     address = settings.database_url.get_secret_value()
     if "connect_timeout" in conninfo_to_dict(address):
         return settings
@@ -28,7 +28,7 @@ def impatient(settings: DashboardSettings) -> DashboardSettings:
 
 @contextmanager
 def reached(settings: DashboardSettings) -> Iterator[Connection]:
-    """A connection, in autocommit mode."""
+    """Open a connection in autocommit mode."""
     address = settings.database_url.get_secret_value()
     with schemas.connect(address, "outbox dashboard", autocommit=True) as connection:
         yield connection

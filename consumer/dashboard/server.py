@@ -1,4 +1,4 @@
-"""`outbox dashboard`: the pages behind a small server of their own."""
+"""The HTTP server of `outbox dashboard`."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from outbox.settings import DashboardSettings
 _log = logging.getLogger(__name__)
 
 _THREADS = 8
-#: How often a look is taken while nobody watches, so that the sparklines have no holes.
+#: Background poll interval, which prevents sparkline gaps while no page is open.
 _LOOK_SECONDS = 5.0
 
 
 def serve(settings: DashboardSettings, consumer_schema: str) -> None:
-    """Serve the pages until SIGTERM or Ctrl-C.
+    """Serve the dashboard until SIGTERM or Ctrl-C.
 
     Raises:
-        SettingsError: nothing can listen there.
+        SettingsError: The host and port cannot be bound.
     """
     given = settings.dashboard_token
     token = given.get_secret_value() if given else secrets.token_urlsafe(24)
@@ -63,7 +63,7 @@ def serve(settings: DashboardSettings, consumer_schema: str) -> None:
             app.extensions["outbox_look"].newest(0)
 
     threading.Thread(target=watch, name="dashboard-watch", daemon=True).start()
-    stop_on_signals(sys.exit)  # which ends `run`
+    stop_on_signals(sys.exit)  # SystemExit stops `run`
     try:
         server.run()
     finally:

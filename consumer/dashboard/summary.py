@@ -1,4 +1,4 @@
-"""What the pages make of a status: topics instead of lanes, sums, and what is wrong first."""
+"""Aggregate status for display: lanes by topic, totals, and problems by severity."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from outbox.words import lasting
 
 @dataclass(slots=True)
 class Topic:
-    """A topic, all its lanes together."""
+    """A topic's status across all lanes."""
 
     name: str
     unsealed: int = 0
@@ -30,7 +30,7 @@ class Topic:
 
     @property
     def unpublished(self) -> int | None:
-        """Events that are not in its streams; None: Redis does not answer."""
+        """The number of unpublished events, or None if Redis is unavailable."""
         return self.unsealed + total if (total := add(each.unpublished for each in self.streams)) is not None else None
 
     @property
@@ -39,18 +39,18 @@ class Topic:
 
 
 def add(numbers: Iterable[int | None]) -> int | None:
-    """The sum; None if there are numbers and none of them is known."""
+    """Sum the known values. Return None if the input is non-empty and all values are None."""
     known = list(numbers)
     return None if known and all(n is None for n in known) else sum(n or 0 for n in known)
 
 
 def oldest(ages: Iterable[float | None]) -> float | None:
-    """The greatest of those that are known."""
+    """Return the greatest known age."""
     return max((age for age in ages if age is not None), default=None)
 
 
 def topics(status: Status) -> list[Topic]:
-    """By name; queues are none."""
+    """Return the topics sorted by name, excluding queues."""
     found: dict[str, Topic] = {}
     for name, (count, age) in status.unsealed.items():
         found[name] = Topic(name, count, age)
@@ -62,7 +62,7 @@ def topics(status: Status) -> list[Topic]:
 
 
 def foremost(found: Sequence[Topic], most: int) -> list[Topic]:
-    """Those of so many that a person should see, where there are too many: where something has waited for the longest."""
+    """Return up to `most` topics with the oldest backlogs, sorted by name."""
 
     def waits(topic: Topic) -> float:
         return oldest([topic.unpublished_seconds, *(group.unacknowledged_seconds for group in topic.groups)]) or 0
@@ -79,7 +79,7 @@ def _by_name(streams: Iterable[StreamStatus]) -> dict[str, list[GroupStatus]]:
 
 
 def _together(lanes: Sequence[GroupStatus]) -> GroupStatus:
-    """A group over all lanes of a topic."""
+    """Aggregate a group's status across a topic's lanes."""
     there = [group.there for group in lanes]
     return replace(
         lanes[0],
@@ -99,13 +99,13 @@ def _together(lanes: Sequence[GroupStatus]) -> GroupStatus:
 
 @dataclass(frozen=True, slots=True)
 class Station:
-    """A place that events pass, from the outbox to their effects.
+    """A stage of the event pipeline.
 
     Attributes:
-        name: which; also of its numbers in the history.
-        number: what is there; None: not known just now.
-        level: how it is.
-        rate: how many pass in a second; None: not known yet, or not told of it.
+        name: The stage name, also its series name in the history.
+        number: The stage's count, or None if unknown.
+        level: The stage's health.
+        rate: Events per second, or None if not yet known or not measured.
     """
 
     name: Literal["outbox", "batches", "streams", "consumers", "effects"]
@@ -116,7 +116,7 @@ class Station:
 
 
 def stations(look: Look) -> list[Station]:
-    """The way of an event."""
+    """Return the pipeline stages in order."""
     found, status, rates = look.found, look.found.status, look.rates
     new, new_seconds = unsealed(found), oldest(age for _, age in status.unsealed.values())
     unpublished = add(stream.unpublished for stream in status.streams)
@@ -124,7 +124,7 @@ def stations(look: Look) -> list[Station]:
     streams = [stream for stream in status.streams if not is_queue(stream.stream)]
     groups = [group for stream in streams for group in stream.groups]
     queues = found.queues or []
-    # Of a queue, what is delayed is not to be done yet.
+    # Delayed jobs do not count as backlog.
     behind = sum(group.unacknowledged for group in groups)
     behind += sum(queue.counts["ready"] + queue.counts["running"] for queue in queues)
     behind_seconds = oldest(
@@ -161,7 +161,7 @@ def stations(look: Look) -> list[Station]:
     ]  # fmt: skip
 
 
-#: Where more is to be seen, by the code of a finding; of all others the doctor knows more.
+#: The detail page per finding code. Other findings link to the doctor page.
 PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
@@ -172,7 +172,7 @@ PAGES: Final = {
 
 
 def troubles(look: Look | None, findings: Iterable[Finding]) -> list[Finding]:
-    """The worst first: what is wrong just now, and what the doctor said."""
+    """Merge current problems with the doctor's findings, errors first."""
     found = problems(look.found) if look else []
     known = {finding.code for finding in found}
     wrong = [each for each in findings if each.level != "ok" and each.code not in known]

@@ -1,7 +1,7 @@
-"""Users of Redis or Valkey with few rights: which commands and keys relay, consumers and those who look need.
+"""Least-privilege Redis and Valkey ACL users for the relay, consumers and monitoring.
 
-A script may run only what its user may, so what the scripts beside this file call is in here, too: one that is refused its last
-step would have done those before.
+Scripts run with the caller's permissions, so the lists include every command they call. A script that is denied a
+command is not rolled back.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _ALWAYS: Final = "info time eval evalsha exists hmget cluster|slots cluster|info
 _LOOKING: Final = "xrange xrevrange xpending xinfo|stream xinfo|groups xinfo|consumers"
 _STREAMS: Final = {
     "relay": f"{_LOOKING} hset hdel hincrby xadd xtrim xgroup|destroy xgroup|delconsumer",
-    # It removes names that are gone, and trims what was replayed for it alone.
+    # Consumers also remove stale consumer names and trim their own replay streams.
     "consumer": f"{_LOOKING} hdel hincrby xgroup|create xreadgroup xack xclaim xtrim xgroup|delconsumer",
     "monitor": _LOOKING,
 }
@@ -31,18 +31,18 @@ _QUEUES: Final = {"relay": _WORKING, "consumer": _WORKING, "monitor": _LOOKING_A
 
 
 def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox") -> list[str]:
-    """A command for each user that gives it these rights and no others; its passwords stay as they are.
+    """Return one ACL SETUSER command per user, replacing its permissions and preserving its passwords.
 
     Args:
-        topics: topics, and queues as ``queue/mail``; none: all that there are and will be.
-        key_prefix: what the keys begin with, as ``OUTBOX_KEY_PREFIX`` says.
-        name: what the users' names begin with.
+        topics: Topics, and queues as ``queue/mail``. Empty allows all current and future ones.
+        key_prefix: The value of ``OUTBOX_KEY_PREFIX``.
+        name: Prefix of the user names.
     """
     queues = [topic for topic in topics if is_queue(topic)]
     keys = [f"{key_prefix}{{{topic}}}*" for topic in topics]
     keys += [
         f"{key_prefix}{{{topic}:*" for topic in topics if not is_queue(topic)
-    ]  # lanes, and replays for one consumer
+    ]  # lanes and per-consumer replay streams
     channels = [f"{key_prefix}{{{queue}}}:*" for queue in queues]
     if not topics:
         keys, channels = [f"{key_prefix}{{*"], [f"{key_prefix}{{queue/*"]

@@ -1,13 +1,13 @@
-"""What the relay and the consumers ask of a transport, and the names of streams.
+"""The transport contract and stream naming.
 
-A transport is a fast copy that may lose anything at any time. It owes only this:
+A transport is a fast copy of the outbox that may lose data at any time. It guarantees only the following:
 
-* `publish` is a compare-and-set: a part is added whole, and only if the stream's marker is the expected one. A stream
-  that lost entries loses its marker with them, or shows an older one.
-* What a group has read is pending until it is acknowledged, and can be claimed by others meanwhile.
-* A group starts at the beginning of the stream, never at its end.
+* `publish` is a compare-and-set: a part is added atomically, and only if the stream's marker (publish checkpoint) is
+  the expected one. A stream that loses entries also loses its marker or reverts to an older one.
+* An entry that a group has read is pending until acknowledged, and other workers can claim it meanwhile.
+* A new group starts at the beginning of the stream.
 
-Every method raises `outbox.errors.TransportError` when the server does not do what is asked, and nothing else.
+Every method reports server failures as `outbox.errors.TransportError`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from outbox.errors import TransportError, UndecodableEntry
 
 
 def stream_of(topic: str, key: str | None, lanes: int) -> str:
-    """The stream that events of `key` go to: ``topic``, or one of ``topic:0`` … when the topic has several lanes.
+    """Return the stream for `key`: ``topic``, or ``topic:N`` if the topic has several lanes.
 
-    Events without a key have no order and share lane 0. CRC-32 (zlib's) because every language has it.
+    Events without a key are unordered and share lane 0. The hash is zlib's CRC-32, which every language provides.
     """
     if lanes == 1:
         return topic
@@ -39,32 +39,35 @@ def stream_of(topic: str, key: str | None, lanes: int) -> str:
 
 
 def streams_of(topic: str, lanes: int) -> list[str]:
-    """All streams of a topic."""
+    """Return all streams of a topic."""
     return [topic] if lanes == 1 else [f"{topic}:{lane}" for lane in range(lanes)]
 
 
-#: Names that consumers may have. No colon or brace is in them, so that a side stream is nothing else.
+#: Valid consumer names. Colons and braces are excluded so that replay stream names are unambiguous.
 CONSUMER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,99}")
 
 
 def side_stream(topic: str, consumer: str) -> str:
-    """The stream that only one consumer reads beside a topic: what is published again for it alone."""
+    """Return the name of a consumer's private replay stream for a topic."""
     return f"{topic}:@{consumer}"
 
 
 def topic_of(stream: str) -> str:
-    """The topic of a stream. Topics have no colon in them."""
+    """Return the topic of a stream. Topic names contain no colon."""
     return stream.partition(":")[0]
 
 
 def queue_of(stream: str) -> str:
-    """The name of the queue that is this stream, or topic."""
+    """Return the queue name for a stream or topic."""
     return stream.removeprefix(QUEUE_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """The last batch that reached a stream. Batches are numbered anew in a restored database, so `token` tells apart."""
+    """The publish checkpoint: the last batch published to a stream.
+
+    A restored database reuses batch numbers; `token` distinguishes such batches.
+    """
 
     epoch: int
     seq: int
@@ -75,12 +78,12 @@ class Marker:
 
     @property
     def label(self) -> str:
-        """What the last entry of the batch says in its field ``batch``: enough to tell it from another outbox's."""
+        """The ``batch`` field of the batch's last entry, which distinguishes it from another outbox's batch."""
         return f"{self.seq}:{self.token[:8]}"
 
     @classmethod
     def parse(cls, text: str) -> Marker | None:
-        """The marker in its written form; None for anything else, which is as good as no marker (as in marker.lua)."""
+        """Parse a marker. Invalid text returns None and counts as no marker, as in marker.lua."""
         if not _MARKER.fullmatch(text):
             return None
         epoch, seq, token = text.split(":")
@@ -92,23 +95,23 @@ _LABEL = re.compile(r"([0-9]+):[0-9A-Za-z-]+")
 
 
 def batch_number(label: str) -> int | None:
-    """The number in a `Marker.label`; None for anything else."""
+    """Return the batch number in a `Marker.label`, or None if the label is invalid."""
     found = _LABEL.fullmatch(label)
     return int(found[1]) if found else None
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one batch brings to one stream.
+    """The part of a batch that is published to one stream.
 
     Attributes:
-        expected: the marker that must be there; None: none.
-        marker: the marker afterwards.
-        runs: the events (see `outbox.envelope.wire`).
-        lanes: lanes of the topic, left beside the stream for consumers to check.
-        keep_seconds: how long the outbox keeps events, left there too.
-        append: these are events of no batch: where the expected marker is, they are added, and it stays.
-        outbox: whose batch it is (`Store.identity`): the stream is then its own, if it is nobody's or was lost.
+        expected: The marker that the stream must have, or None if it must have none.
+        marker: The marker after publishing.
+        runs: The events (see `outbox.envelope.wire`).
+        lanes: The topic's lane count, stored in the stream's metadata for consumers to check.
+        keep_seconds: The outbox retention period, also stored in the metadata.
+        append: The events belong to no batch. They are added if the marker matches, and the marker is unchanged.
+        outbox: The publishing outbox (`Store.identity`). It becomes the owner of an unowned or lost stream.
     """
 
     stream: str
@@ -122,23 +125,23 @@ class Part:
 
     @property
     def restart(self) -> bool:
-        """Whether the batch is not one that follows the expected one: batches may then be in the stream twice."""
+        """Whether the batch restarts the sequence, in which case the stream may contain duplicate batches."""
         return not self.append and (self.expected is None or self.expected.seq >= self.marker.seq)
 
     @property
     def events(self) -> int:
-        """How many events these are."""
+        """The number of events."""
         return sum(map(len, self.runs))
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """How safe a batch must be before more is published.
+    """The durability that a batch must reach before publishing continues.
 
     Attributes:
-        replicas: so many replicas have it.
-        aof: ``local``: it is on the server's disk; ``all``: and on that of so many replicas; ``no``: wherever.
-        timeout_seconds: how long to wait for it.
+        replicas: Number of replicas that must acknowledge the batch.
+        aof: Required fsync: ``local`` on the primary, ``all`` also on those replicas, ``no`` for none.
+        timeout_seconds: Maximum time to wait.
     """
 
     replicas: int = 0
@@ -148,12 +151,12 @@ class Wait:
 
 @dataclass(slots=True)
 class Delivery:
-    """An entry as it was received; nobody changes it.
+    """A received entry. Treat it as immutable.
 
     Attributes:
-        receipt: the entry's id in its stream.
-        fields: names and values as they arrived.
-        count: how often it was delivered, 1 for the first time.
+        receipt: The entry's ID in its stream.
+        fields: Raw field names and values.
+        count: The delivery count, starting at 1.
     """
 
     stream: str
@@ -163,10 +166,10 @@ class Delivery:
     _event: Envelope | None = field(default=None, init=False, repr=False, compare=False)
 
     def event(self) -> Envelope:
-        """The event in it, decoded once: whoever reads ahead has the time for it.
+        """Return the decoded event. The result is cached so that the prefetcher can decode in advance.
 
         Raises:
-            UndecodableEntry: it is none.
+            UndecodableEntry: The entry is not a valid event.
         """
         if self._event is None:
             self._event = decode(topic_of(self.stream), self.fields, self.count)
@@ -174,7 +177,7 @@ class Delivery:
 
 
 def decode_ahead(deliveries: Sequence[Delivery]) -> None:
-    """Decode events before they are asked for, many at a time; what is none is met again where it matters."""
+    """Decode events in bulk before use. Invalid entries are skipped and raise later, in `Delivery.event`."""
     for (stream, _, count), alike in groupby(deliveries, _shape):
         some = list(alike)
         events = (
@@ -195,12 +198,12 @@ def _shape(delivery: Delivery) -> tuple[str, tuple[bytes, ...], int]:
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """What became of a job.
+    """The outcome of a job.
 
     Attributes:
-        status: ``completed``, ``failed``, ``cancelled``, or ``waiting``: for its next try, in PostgreSQL.
-        result: what its handler returned, JSON.
-        error: why it failed, the last time.
+        status: ``completed``, ``failed``, ``cancelled``, or ``waiting`` (for a retry, in PostgreSQL).
+        result: The handler's return value as JSON.
+        error: The most recent error.
     """
 
     status: str
@@ -210,17 +213,17 @@ class Settled:
 
 @dataclass(frozen=True, slots=True)
 class JobState:
-    """A job as its queue has it; one that ended long ago is not there any more.
+    """The state of a job in its queue. Only recently finished jobs are retained.
 
     Attributes:
-        status: ``delayed``, ``ready``, ``running``, or as in `Settled`.
-        since: since when it is so, by the server's clock.
-        added_at: when it came to the queue.
-        due_at: when it is to run; None: at once.
-        count: how often it was begun.
-        by: the process that has it, or had it last.
-        deadline: when the claim of that process ends, if it does not renew it.
-        fields: as a delivery's; without ``data`` once it has ended.
+        status: ``delayed``, ``ready``, ``running``, or a `Settled` status.
+        since: Time of the last status change, by the server's clock.
+        added_at: Time the job was enqueued.
+        due_at: Scheduled time, or None to run immediately.
+        count: Number of times the job was started.
+        by: The process that holds or last held the claim.
+        deadline: Time the claim expires unless renewed.
+        fields: As in `Delivery`, without ``data`` once the job has finished.
     """
 
     queue: str
@@ -240,16 +243,16 @@ class JobState:
 
 @dataclass(frozen=True, slots=True)
 class QueueState:
-    """A queue at a glance.
+    """A summary of a queue.
 
     Attributes:
-        counts: jobs by status; of those that have ended only the last ones (`outbox.transport.list.KEPT`), and of those that
-            are ``waiting`` PostgreSQL knows more.
-        orphaned: running ones whose claim has ended or is lost; they are in ``running``, too.
-        oldest_ready_seconds: how long the oldest ready job waits for a worker; None: there is none.
-        next_due: when the next delayed job is due; None: there is none.
-        group: the consumer whose queue it is; None: none has opened it yet.
-        ready: those of ``ready`` by priority.
+        counts: Jobs per status. Only recently finished jobs are counted (`outbox.transport.list.KEPT`), and PostgreSQL
+            is authoritative for ``waiting``.
+        orphaned: Jobs with an expired or lost claim. They also count as ``running``.
+        oldest_ready_seconds: Wait time of the oldest ready job, if any.
+        next_due: Due time of the next delayed job, if any.
+        group: The owning consumer, or None if no consumer has opened the queue.
+        ready: Ready jobs per priority.
     """
 
     queue: str
@@ -263,7 +266,7 @@ class QueueState:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What `Transport.claim` found: taken over, gone (deleted while pending), and where to look on (None: at the end)."""
+    """The claimed deliveries, the IDs deleted while pending, and the next cursor (None at the end)."""
 
     deliveries: list[Delivery]
     missing: list[str]
@@ -272,15 +275,15 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class StreamInfo:
-    """What the relay left beside a stream for consumers; None: the relay has not been there.
+    """Stream metadata that the relay writes for consumers. Fields are None until written.
 
     Attributes:
-        lanes: lanes of the topic.
-        keep_seconds: how long the outbox is set to keep events.
-        oldest: Unix time before which no event was recorded that may come again: see `Transport.leave`.
-        stays_seconds: how long entries are set to stay in the stream that every group has acknowledged.
-        replayed: a number that is another one whenever the stream was lost or restarted, and how many parts were appended
-            (`Part.append`) since; None: there was none.
+        lanes: The topic's lane count.
+        keep_seconds: The configured outbox retention period.
+        oldest: Unix time; no event recorded earlier can be redelivered. See `Transport.leave`.
+        stays_seconds: The configured stream retention of entries that every group has acknowledged.
+        replayed: A generation number, which changes when the stream is lost or restarted, and the number of parts
+            appended since (`Part.append`). None if none were appended.
     """
 
     lanes: int | None
@@ -291,30 +294,32 @@ class StreamInfo:
 
     @property
     def margin_seconds(self) -> int:
-        """By how much longer a ledger must remember than the outbox keeps: an event may be published again just before the
-        outbox drops it, stay in the stream for a group that is made anew, and then be tried. A day, and an hour of it for
-        trying and for clocks that differ."""
+        """The margin by which ledger retention must exceed outbox retention.
+
+        An event can be republished just before the outbox drops it, and then be read from the stream by a recreated
+        group. The margin is the stream retention plus an hour for processing and clock skew, and at least a day.
+        """
         return max(86_400, (self.stays_seconds or 0) + 3600)
 
     @property
     def remember_seconds(self) -> int | None:
-        """How long a ledger must remember; None: the relay has not been there."""
+        """The minimum ledger retention, or None if the relay has not written the metadata."""
         return None if self.keep_seconds is None else self.keep_seconds + self.margin_seconds
 
 
 @dataclass(frozen=True, slots=True)
 class GroupState:
-    """How far a group is in a stream.
+    """The progress of a group in a stream.
 
     Attributes:
-        pending: delivered and not acknowledged.
-        oldest_pending: id of the oldest of them.
-        acked: the last batch of which everything before and in it is acknowledged; None: cannot be told.
-        delivered: the last batch of which everything is delivered; None: cannot be told.
-        undelivered: entries not yet delivered of the batch after that one.
-        idle_seconds: since a consumer of the group last asked for something; None: it has none.
-        basis: the label of the batch that `acked` was read from, which may be another outbox's.
-        orphaned: those of `pending` whose claim has ended or is lost; None: it is no queue.
+        pending: Number of delivered, unacknowledged entries.
+        oldest_pending: ID of the oldest pending entry.
+        acked: The batch through which all entries are acknowledged, or None if unknown.
+        delivered: The last fully delivered batch, or None if unknown.
+        undelivered: Undelivered entries in the batch after `delivered`.
+        idle_seconds: Time since the last request by any of the group's consumers, or None if it has none.
+        basis: Label of the batch that `acked` was derived from, which may belong to another outbox.
+        orphaned: Pending jobs with an expired or lost claim. None for streams.
     """
 
     name: str
@@ -330,13 +335,13 @@ class GroupState:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """How a group stands to one entry of its stream.
+    """A group's delivery state for one entry.
 
     Attributes:
-        delivered: one of its consumers has read it; it is acknowledged, unless it is pending.
-        by: the consumer at which it is pending; None: it is not.
-        seconds: since it was delivered to him, or renewed by him.
-        count: how often it was delivered.
+        delivered: The group has read the entry. It is acknowledged unless `by` is set.
+        by: The consumer that holds the entry, or None if it is not pending.
+        seconds: Time since the last delivery or renewal.
+        count: The delivery count.
     """
 
     group: str
@@ -348,13 +353,13 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class StreamState:
-    """What is in a stream.
+    """The state of a stream.
 
     Attributes:
-        length: entries.
-        missing: entries that a stranger deleted or trimmed since the marker began.
-        trimmed: entries trimmed just now.
-        marker: the one that is there; None: there is none.
+        length: Number of entries.
+        missing: Entries deleted or trimmed externally since the marker's last restart.
+        trimmed: Entries trimmed by this call.
+        marker: The current marker, if any.
     """
 
     length: int
@@ -366,17 +371,17 @@ class StreamState:
 
 @dataclass(frozen=True, slots=True)
 class ServerFacts:
-    """What a server says about itself, for a person's eyes (`outbox.doctor`). No part of the contract below.
+    """Server diagnostics for `outbox.doctor`. Not part of the transport contract.
 
     Attributes:
         product: ``Redis`` or ``Valkey``.
-        version: its own version, not the one it is compatible with.
-        protocol: version of RESP on our connection; None: HELLO is refused or not known.
-        ahead_seconds: its clock minus this machine's; None: TIME is refused.
-        info: the fields of INFO; empty where that is refused.
-        settings: the fields of CONFIG GET that were asked for; empty where that is refused.
-        unknown: commands that we need and that it does not know, or knows by another name.
-        node: its name in a cluster; empty for one that is alone.
+        version: The product's own version, not its compatibility version.
+        protocol: The connection's RESP version, or None if HELLO is denied or unsupported.
+        ahead_seconds: Server clock minus local clock, or None if TIME is denied.
+        info: The INFO fields; empty if denied.
+        settings: The requested CONFIG GET values; empty if denied.
+        unknown: Required commands that are unsupported or renamed.
+        node: The cluster node name; empty for a standalone server.
     """
 
     product: str
@@ -390,143 +395,151 @@ class ServerFacts:
 
 
 class Transport(Protocol):
-    """See the module's head. Streams are given by their names (`stream_of`), never by server keys."""
+    """The contract in the module docstring. Streams are identified by name (`stream_of`), never by Redis key."""
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
-        """The marker of each stream; None where there is none or the stream has lost entries since."""
+        """Return each stream's marker, or None if it is missing or invalidated by data loss."""
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
-        """The same runs, made ready for `publish` in advance; may be called by another thread."""
+        """Serialize runs in advance for `publish`. May be called from another thread."""
 
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
-        """Publish each part whose expected marker is there. Returns for each part the marker now there, or its error.
+        """Publish each part whose expected marker matches. Return the resulting marker or error per part.
 
-        The part is in the stream if, and only if, the marker returned is its own. Parts are independent of each other.
+        A part is in the stream if and only if the returned marker is its own. Parts are independent.
 
         Raises:
-            NotYetSafe: parts are in their streams, but not as safe as this transport is to `Wait` for; see `confirm`.
+            NotYetSafe: Parts were published but have not reached the durability set by `Wait`. See `confirm`.
         """
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
-        """Which outbox fills each stream (`Part.outbox`); None: nobody knows."""
+        """Return the outbox that owns each stream (`Part.outbox`), or None if unknown."""
 
     def own(self, streams: Sequence[str], outbox: str) -> None:
-        """Let the streams be this outbox's, whoever fills them."""
+        """Assign the streams to `outbox`, regardless of their current owner."""
 
     def confirm(self, streams: Sequence[str]) -> None:
-        """Wait until what was ever published to any stream of the server is as safe as this transport is to `Wait` for.
+        """Wait until everything published to any stream of the server has the durability set by `Wait`.
 
         Args:
-            streams: those known; one of them is needed for a write that changes nothing.
+            streams: The known streams. At least one is needed for a dummy write.
 
         Raises:
-            NotYetSafe: it is not, in time.
-            SettingsError: this server cannot do it, or is too old.
+            NotYetSafe: Durability was not confirmed in time.
+            SettingsError: The server does not support the wait or is too old.
         """
 
     def inspect(
         self, stream: str, *, groups: Sequence[str] = (), keep_seconds: float | None = None, needed: int | None = None
     ) -> StreamState:
-        """How far the stream's groups are. With `keep_seconds`, entries are trimmed that are older (0: of any age) and
-        acknowledged by every group, if there is one and all of `groups` are there. `needed` is the batch up to which each of `groups`
-        has acknowledged everything: entries that were deleted do not count as missing where all that came after it is there.
+        """Return the progress of the stream's groups, and optionally trim the stream.
+
+        Args:
+            groups: The declared groups. Nothing is trimmed if one is missing or the stream has no group.
+            keep_seconds: Trim entries older than this (0 for any age) that every group has acknowledged.
+            needed: The batch through which all `groups` have acknowledged everything. Deleted entries do not count as
+                missing if all later batches are intact.
 
         Raises:
-            StreamUnusable: it cannot be used.
+            StreamUnusable: The stream cannot be used.
         """
 
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
-        """Ids of the events that were added after the batch, newest first, `limit` at most.
+        """Return up to `limit` IDs of events added after `batch`, newest first.
 
         Raises:
-            StreamUnusable: it cannot be used.
+            StreamUnusable: The stream cannot be used.
         """
 
     def memory_share(self) -> float | None:
-        """How full the server's memory is, 0 to 1; None: it has no limit."""
+        """Return memory usage as a fraction of the server's limit, or None if it has no limit."""
 
     def forget_consumers(self, group: str, stream: str, idle_seconds: float, names: Sequence[str] = ()) -> list[str]:
-        """Remove names from the group that have nothing pending and were idle for so long (or are among `names`)."""
+        """Remove consumers that have no pending entries and are idle for `idle_seconds` or listed in `names`."""
 
     def drop_group(self, group: str, stream: str) -> bool:
-        """Remove a group for good, with what is pending in it; whether it was there."""
+        """Delete a group and its pending list. Return whether it existed."""
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
-        """Leave beside the streams, whether they are there or not, how long events are kept (see `StreamInfo`).
+        """Write retention metadata (see `StreamInfo`), even for streams that do not exist.
 
-        Where it is refused, and where `oldest` is None, what was left before stays: an older `oldest`, so that consumers
-        remember for longer.
+        If the write is rejected or `oldest` is None, the previous value remains. An outdated `oldest` only makes
+        consumers retain ledger rows longer.
         """
 
     def info(self, stream: str) -> StreamInfo:
-        """What the relay left beside the stream."""
+        """Return the stream's metadata."""
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
-        """Make the group where it is missing, at the beginning of the stream. Returns the streams that cannot be used.
+        """Create the group, if missing, at the beginning of each stream. Return the errors of unusable streams.
 
         Raises:
-            SettingsError: the server is too old.
+            SettingsError: The server is too old.
         """
 
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
-        """Up to `count` entries of each stream that nobody of the group has read; waits until there is one.
+        """Read up to `count` undelivered entries per stream, blocking up to `block_seconds` for the first.
 
         Raises:
-            GroupLost: the group or a stream is gone; `open` them.
-            StreamUnusable: a stream cannot be used; `open` tells which.
+            GroupLost: The group or a stream no longer exists. Call `open`.
+            StreamUnusable: A stream cannot be used. `open` reports which.
         """
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
-        """Forget the deliveries; acknowledging twice, or what is gone, does nothing.
+        """Acknowledge deliveries, ignoring those already acknowledged or deleted.
 
         Args:
-            settled: what became of each, for queues; None: all are completed.
+            settled: For queues, the outcome of each job. None marks all as completed.
         """
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        """Say what became of jobs that had left the queue before (``waiting``); best effort. For streams nothing."""
+        """Record, best effort, outcomes of jobs that already left the queue (``waiting``). A no-op for streams."""
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
-        """Take over up to `count` deliveries that have been pending for `idle_seconds`, at anyone, oldest id first.
+        """Claim up to `count` deliveries pending at any consumer for `idle_seconds`, lowest ID first.
 
         Raises:
-            GroupLost: the group or the stream is gone.
+            GroupLost: The group or stream no longer exists.
         """
 
     def reclaim_when_due(self) -> None:
-        """Let jobs of every queue be ready again whose workers are gone, if that is due. For streams nothing.
+        """Requeue the jobs of dead workers in all queues, if a check is due. A no-op for streams.
 
         Raises:
-            TransportError: it could not be done; there is a next time.
+            TransportError: The check failed. A later call retries it.
         """
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
-        """Let others claim these deliveries of ours at once, as if they had not been delivered this time."""
+        """Release deliveries for immediate claiming by other workers, without counting this delivery."""
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Let these deliveries of ours count as delivered `Delivery.count` times, the last time just now. Returns those that
-        are ours still; what others have taken over meanwhile stays theirs."""
+        """Set delivery counts to `Delivery.count` and reset idle times.
+
+        Return the deliveries that `consumer` still owns. Those claimed by other workers are unchanged.
+        """
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Let these deliveries of ours be as if delivered just now, without counting it; may be called by another thread.
+        """Reset idle times without counting a delivery. May be called from another thread.
 
-        Returns those that are ours still, or of streams that cannot be asked now.
+        Return the deliveries that `consumer` still owns, and those whose stream is unavailable.
         """
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        """Up to `count` deliveries that a consumer of the group has pending, oldest id first, counted as they are. They stay his.
+        """Return up to `count` of a consumer's pending deliveries, lowest ID first, leaving owner and count as is.
 
         Raises:
-            GroupLost: the group or the stream is gone.
+            GroupLost: The group or stream no longer exists.
         """
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Take over deliveries of a consumer that is gone, at once; they count as delivered `Delivery.count` times. Returns those
-        that were his still."""
+        """Immediately claim deliveries from the dead consumer `late`, setting their counts to `Delivery.count`.
+
+        Return those that `late` still owned.
+        """
 
     def close(self) -> None:
         """Close the connections."""

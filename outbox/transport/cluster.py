@@ -1,14 +1,14 @@
-"""A Redis or Valkey cluster: which node serves which slot, and what happens when that changes.
+"""Slot routing and failover for Redis and Valkey clusters.
 
-redis-py's own cluster client is not used: an error of one node is to be that of its streams and no more, and a consumer waits
-for streams of many slots at once. Every node is a `Server` of its own; what is here only chooses among them.
+redis-py's cluster client is not used, because a node failure must affect only that node's streams, and a consumer
+blocks on many slots concurrently. Each node is a separate `Server`.
 
-* Who serves a slot is asked of any node (CLUSTER SLOTS), at the beginning and after a failure. MOVED and ASK lead on.
-* A node fails, or a slot is being moved: where another node says that the cluster works, that is the trouble of the streams
-  there (`StreamUnusable`); only where none does is the transport unavailable.
-* No command is sent twice, except where a node said that it did not do it (MOVED, ASK).
-* A command may name keys of one slot only, so that streams are read one by one, each by a thread that waits. What it brings
-  after `read` has returned is handed out by the next; a stream is in one read at a time, so that its order stays.
+* The slot map is loaded from any node (CLUSTER SLOTS) at first use and after a failure. MOVED and ASK are followed.
+* A node failure or slot migration gives `StreamUnusable` for the affected streams. The transport is unavailable only if
+  no node reports a healthy cluster.
+* A command is resent only after MOVED or ASK, which guarantee that it did not run.
+* A command can address only one slot, so each stream is read by its own thread. A reply that arrives after `read` has
+  returned goes to the next call. Each stream has at most one read in flight, which preserves its order.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from outbox.address import Host
 from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
 from outbox.transport.servers import Call, Command, Reading, Server
 
-#: Streams that one transport waits for at once, each with a connection; more than that take turns.
+#: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
 _READERS = 256
 _NODES = 64
-#: How often a call is led on before it fails: a slot moves once, and another node may know it later.
+#: Maximum attempts for a redirected call. Nodes can learn of a slot migration at different times.
 _HOPS = 5
-#: How long a node that did not answer in time is left alone, so that the streams of others do not wait for it again.
+#: Cooldown after a node times out, so that it does not keep delaying streams on other nodes.
 _REST_SECONDS = 5.0
-#: By how much later than asked a server may end a wait: it looks ten times a second (setting ``hz``).
+#: Allowance for a late blocking timeout: the server checks ten times per second (setting ``hz``).
 _LATE_SECONDS = 0.15
-#: How long the end of a transport waits for reads under way. What a longer one gets in that instant, others claim later.
+#: Time to wait for in-flight reads on close. Entries that a longer read receives are later claimed by other workers.
 _END_SECONDS = 1.0
 
 _STATE: tuple[Call, ...] = (("", (b"CLUSTER", b"INFO")), ("", (b"CLUSTER", b"SLOTS")))
@@ -47,8 +47,8 @@ class Cluster:
     """The nodes of a cluster.
 
     Args:
-        seeds: some of them, to begin with.
-        options: of the connections to each, as redis-py takes them.
+        seeds: Initial nodes for discovery.
+        options: redis-py connection options for every node.
     """
 
     def __init__(self, seeds: Sequence[Host], options: Mapping[str, Any]) -> None:
@@ -59,10 +59,10 @@ class Cluster:
         _clusters.add(self)
 
     def _begin_anew(self) -> None:
-        """As at first: in a child of a fork, which has none of the threads, and leaves the connections to its parent."""
+        """Reset the state. A forked child inherits no threads and must not use its parent's connections."""
         self._known: dict[Host, Server] = {}
         self._owners: dict[int, Host] = {}
-        self._current = threading.Event()  # set: what is known of owners is not known to be wrong
+        self._current = threading.Event()  # set while the slot map is presumed current
         self._lock = threading.Lock()
         self._at_once = ThreadPoolExecutor(_NODES, thread_name_prefix="outbox-node")
         self._readers = ThreadPoolExecutor(_READERS, thread_name_prefix="outbox-read")
@@ -110,7 +110,7 @@ class Cluster:
     def _share_out(
         self, shares: Mapping[tuple[Host | None, bool], list[int]], calls: Sequence[Call], then: Sequence[Command]
     ) -> list[tuple[Host | None, list[int], list[Any]]]:
-        """Each node's calls to that node, all at once: the node, its calls' numbers, the replies."""
+        """Run each node's calls concurrently. Return (node, call indexes, replies) tuples."""
         tasks = [(host, asking, numbers) for (host, asking), numbers in shares.items()]
         *others, (host, asking, numbers) = tasks
         futures = [
@@ -125,7 +125,7 @@ class Cluster:
     def _at(
         self, host: Host | None, calls: Sequence[Call], asking: bool = False, then: Sequence[Command] = ()
     ) -> list[Any]:
-        """Calls to one node; where that fails, the failure is the reply of each. ASKING goes before each where wanted."""
+        """Run calls on one node, each after ASKING if `asking` is set. A node failure becomes every call's reply."""
         if host is None:
             return [TransportUnavailable("Redis: no node of the cluster serves the slot", "CLUSTERDOWN")] * len(calls)
         if self._closed:
@@ -143,13 +143,13 @@ class Cluster:
         pool = redis.ConnectionPool(host=host[0], port=host[1], **self._options)
         return self._known.setdefault(host, _Node(redis.Redis.from_pool(pool)))
 
-    # --- who serves what ---
+    # --- slot map --- ------
 
     def _look(self) -> None:
-        """Ask for the owners of all slots, if what is known may be wrong.
+        """Reload the slot map if it may be stale.
 
         Raises:
-            TransportUnavailable: no node answers that the cluster works.
+            TransportUnavailable: No node reports a healthy cluster.
         """
         if self._current.is_set():
             return
@@ -164,7 +164,7 @@ class Cluster:
                     self._owners = _owners(slots, host)
                     self._current.set()
                     for gone in self._known.keys() - {*self._owners.values(), *self._seeds}:
-                        del self._known[gone]  # its connections are closed when nobody uses them any more
+                        del self._known[gone]  # its connections close once unreferenced
                     return
                 last = wrong or f"{_name(host)} says that the cluster is down"
             code = last.code if isinstance(last, TransportError) else "CLUSTERDOWN"
@@ -174,7 +174,7 @@ class Cluster:
         self._look()
         return {_name(host): self._server(host) for host in sorted(set(self._owners.values()))}
 
-    # --- waiting for streams ---
+    # --- blocking reads --- ----
 
     def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
         if self._failures:
@@ -202,7 +202,7 @@ class Cluster:
         return future
 
     def _collect(self, reader: tuple[str, str]) -> list[Any]:
-        """What the reader's threads have brought; the first failure among it is kept, to be raised when it is its turn."""
+        """Return the replies of completed reads, and save the first error for `read` to raise."""
         replies = []
         for who, key in [each for each, future in self._reads.items() if each[0] == reader and future.done()]:
             try:
@@ -239,7 +239,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class _Node(Server):
-    """A node; one that did not answer in time rests."""
+    """A cluster node that enters a cooldown after a timeout."""
 
     _rests_until = 0.0
 
@@ -255,7 +255,7 @@ class _Node(Server):
 
 
 def _owners(slots: Sequence[Any], asked: Host) -> dict[int, Host]:
-    """The node of each slot, by the reply to CLUSTER SLOTS; a node without an address is the one that was asked."""
+    """Parse a CLUSTER SLOTS reply. A missing host defaults to that of the queried node."""
     owners: dict[int, Host] = {}
     for first, last, primary, *_ in slots:
         host, port = primary[:2]
@@ -265,7 +265,7 @@ def _owners(slots: Sequence[Any], asked: Host) -> dict[int, Host]:
 
 
 def _redirection(error: TransportError, asked: Host) -> tuple[int, Host]:
-    """Slot and node that MOVED and ASK name: ``… 3999 127.0.0.1:6381``, without a host for that of the node asked."""
+    """Parse MOVED or ASK (``… 3999 127.0.0.1:6381``). A missing host defaults to that of the queried node."""
     *_, slot, address = str(error.__cause__).split()
     host, _, port = address.rpartition(":")
     return int(slot), (host or asked[0], int(port))

@@ -1,4 +1,4 @@
-"""Connections by address: to a server, a cluster, or whichever server sentinels name as the primary."""
+"""Connect by URL to a standalone server, a cluster or a Sentinel-managed primary."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ from outbox.transport.servers import Server
 
 
 def connect(url: str, *, timeout_seconds: float, block_seconds: float = 0.0) -> Server | Cluster:
-    """The servers at an address; nothing is sent yet. Each waits `timeout_seconds` beyond `block_seconds` for a reply.
+    """Return a lazily connecting client with a reply timeout of `timeout_seconds` plus `block_seconds`.
 
-    What the address itself says about connections goes before. Commands are not sent again by the client: its users look
-    first what has become of them.
+    Options in the URL take precedence. Client retries are disabled: callers first check whether a command took effect.
 
     Raises:
-        ValueError: the address is malformed.
+        ValueError: The URL is malformed.
     """
     address = RedisAddress.parse(url)
     ours: dict[str, Any] = {"socket_timeout": timeout_seconds + block_seconds, "retry": Retry(NoBackoff(), 0)}
@@ -33,7 +32,7 @@ def connect(url: str, *, timeout_seconds: float, block_seconds: float = 0.0) -> 
     if address.kind == "server":
         return Server(redis.Redis.from_pool(redis.ConnectionPool(**options)))
     to_sentinels: dict[str, Any] = ours | {"socket_timeout": timeout_seconds} | (address.sentinel_options or {})
-    for some in (options, to_sentinels):  # Sentinel has classes of its own, and this name for them
+    for some in (options, to_sentinels):  # Sentinel selects its own connection class through `ssl`
         some["ssl"] = some.pop("connection_class", None) is not None
     sentinel = Sentinel(address.hosts, sentinel_kwargs=to_sentinels, **options)  # type: ignore[no-untyped-call]
     sentinel.sentinels = [_Sentinel(host=host, port=port, **to_sentinels) for host, port in address.hosts]
@@ -42,7 +41,7 @@ def connect(url: str, *, timeout_seconds: float, block_seconds: float = 0.0) -> 
 
 
 class _Sentinel(redis.Redis):
-    """One that errors may name: some versions of redis-py show all options of a connection there, its password among them."""
+    """A client with a repr that is safe in error messages. Some redis-py versions include the password."""
 
     def __repr__(self) -> str:
         options = self.connection_pool.connection_kwargs

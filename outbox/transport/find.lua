@@ -1,14 +1,14 @@
--- Find the entry of one event, up to the end of the batch that brought it; nothing is written.
+-- Find an event's entry in a stream. Read-only.
 --
--- KEYS[1]  stream   the stream that consumers read
--- KEYS[2]  hash     the relay's marker beside it, not used
--- ARGV[1]  the event's id
--- ARGV[2]  where to begin: an entry's id, or '(' and an id: after it
--- ARGV[3]  the number of the batch
--- ARGV[4]  how many entries to look at, at most
+-- KEYS[1]  stream   the event stream
+-- KEYS[2]  hash     its metadata (unused)
+-- ARGV[1]  event ID
+-- ARGV[2]  entry ID to start at; exclusive if prefixed with '('
+-- ARGV[3]  number of the event's batch
+-- ARGV[4]  maximum entries to scan
 --
--- Returns {id of the entry ('' not found), where to go on ('' there is nothing more to look at)}. Batches stand in the order of
--- their numbers, so that the end of a later one ends the search. Few entries are read at a time: payloads may be large.
+-- Returns {entry ID ('' if not found), next cursor ('' if finished)}. Batches are in ascending order, so the search
+-- stops at the end of a later batch. Pages are small because payloads may be large.
 
 local start, left = ARGV[2], tonumber(ARGV[4])
 while left > 0 do

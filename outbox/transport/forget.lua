@@ -1,10 +1,10 @@
--- Remove consumers' names from a group that have nothing pending: with pending entries they would be lost for ever.
+-- Remove consumers without pending entries from a group. Removing any other consumer would lose its pending entries.
 --
--- KEYS[1]  stream   the stream that consumers read
--- KEYS[2]  hash     the relay's marker beside it, not used
--- ARGV[1]  the group
--- ARGV[2]  milliseconds for which a name must have been idle
--- ARGV[3…] names for which it need not
+-- KEYS[1]  stream   the event stream
+-- KEYS[2]  hash     its metadata (unused)
+-- ARGV[1]  group
+-- ARGV[2]  minimum idle time in milliseconds
+-- ARGV[3…] consumers to remove regardless of idle time
 --
 -- Returns the names removed.
 

@@ -1,34 +1,35 @@
--- Look at one stream and how far its groups are; trim what all of them have acknowledged, if asked.
+-- Report the state of a stream and its groups, and optionally trim entries that every group has acknowledged.
 --
--- KEYS     see marker.lua, which stands before this
--- ARGV[1]  '' to look only; or milliseconds: trim what is older than that (0: whatever its age) and acknowledged by every
---          group
--- ARGV[2]  the batch up to which the groups that are declared have acknowledged everything; '' not known
--- ARGV[3…] those groups: without them nothing is trimmed, the server may have lost them
+-- KEYS     see marker.lua, which is prepended
+-- ARGV[1]  minimum age of trimmed entries in milliseconds (0 for any age); '' disables trimming
+-- ARGV[2]  batch through which the declared groups have acknowledged everything; '' if unknown
+-- ARGV[3…] declared groups; nothing is trimmed if one is missing, because the server may have lost it
 --
--- Returns {length, missing, trimmed, marker, groups}: `missing` entries were taken by strangers since the last restart of
--- the marker, unless nobody needs them any more; `trimmed` by this call; a group is {name, pending, id of the oldest pending
--- entry ('' for none), the batch it still needs, the batch of its first undelivered entry, undelivered entries of that batch,
--- milliseconds since one of its consumers asked for something (-1: it has none)}. A batch is as the entry at its end says, ''
--- where nothing is left, and '?' where the entry stands before the marker's restart, so that its number may be of another count.
+-- Returns {length, missing, trimmed, marker, groups}:
+--   missing  entries removed externally since the marker's last restart, unless no group needs them
+--   trimmed  entries trimmed by this call
+--   groups   each {name, pending, oldest pending ID or '', first batch still needed, batch of the first undelivered
+--            entry, undelivered entries in that batch, lowest consumer idle time in milliseconds or -1}
+-- A batch is given as the label of its last entry, as '' if none remains, or as '?' if the entry predates the marker's
+-- restart and may use another numbering.
 --
--- Nothing is written where ARGV[1] and ARGV[2] are ''. XTRIM and HDEL work at full memory; where HINCRBY is refused `absent` is
--- forgotten, and one entry is said to be missing until the next restart of the marker: rather published twice than never.
+-- Read-only if ARGV[1] and ARGV[2] are ''. XTRIM and HDEL work when memory is full. If HINCRBY is rejected, `absent` is
+-- deleted and one entry is reported missing until the marker's next restart: duplicates are preferable to loss.
 
 local marker, there, since, absent = look()
 if not there then return {0, 0, 0, '', {}} end
 
-local looked = {}  -- groups often stand at the same place
+local looked = {}  -- cache: groups are often at the same position
 
-local function batch_from(start)  -- the batch that the first entry from `start` on belongs to, and entries up to its end
+local function batch_from(start)  -- label of the first batch at or after `start`, and its remaining entries
   if looked[start] then return unpack(looked[start]) end
   local function found(batch, count)
     looked[start] = {batch, count}
     return batch, count
   end
-  -- Whole entries are read, and nobody else is served meanwhile: more at a time only as long as they are small.
+  -- XRANGE reads whole entries and blocks the server, so pages grow only while entries are small.
   local from, count, few = start, 0, 1
-  while from ~= '(18446744073709551615-18446744073709551615' do  -- after the last possible id Redis refuses to look
+  while from ~= '(18446744073709551615-18446744073709551615' do  -- Redis rejects a range after the maximum ID
     local entries, bytes = call('XRANGE', KEYS[1], from, '+', 'COUNT', few), 0
     if count == 0 and #entries > 0 and (not since or earlier(entries[1][1], since)) then return found('?', 0) end
     for i = 1, #entries do
@@ -45,7 +46,7 @@ local function batch_from(start)  -- the batch that the first entry from `start`
   return found('', count)
 end
 
-local function after(id)  -- the id that follows; with numbers too long for Lua the same one, so that its entry stays
+local function after(id)  -- the next ID, or the same ID if it exceeds Lua's precision, which retains the entry
   local time, number = string.match(id, '^(%d+)-(%d+)$')
   return #number > 15 and id or time .. '-' .. string.format('%d', number + 1)
 end
@@ -55,7 +56,7 @@ if ARGV[1] ~= '' then
   local now = call('TIME')
   local time = now[1] * 1000 + math.floor(now[2] / 1000)
   limit = string.format('%d-0', math.max(time - ARGV[1], 0))
-  -- Ids in the future (a clock that was set back) tell no age, and would stay for longer than ledgers remember them.
+  -- Future IDs (after a clock was set back) give no age, and their entries would outlive the ledger rows.
   local future = earlier(string.format('%d-0', time + 60000), there['last-generated-id'])
   if ARGV[1] == '0' or future then limit = '18446744073709551615-0' end
 end
@@ -66,7 +67,8 @@ for _, info in ipairs(call('XINFO', 'GROUPS', KEYS[1])) do
   local needed, keep = undelivered, after(delivered)
   if group['pending'] > 0 then
     oldest = call('XPENDING', KEYS[1], group['name'])[2]
-    if not earlier(keep, oldest) then needed, keep = batch_from(oldest), oldest end  -- it is, where XGROUP SETID set it back
+    -- `keep` is earlier than `oldest` only if XGROUP SETID moved the group back.
+    if not earlier(keep, oldest) then needed, keep = batch_from(oldest), oldest end
   end
   if limit and earlier(keep, limit) then limit = keep end
   names[group['name']] = true
@@ -77,7 +79,7 @@ for _, info in ipairs(call('XINFO', 'GROUPS', KEYS[1])) do
   end
   groups[#groups + 1] = {group['name'], group['pending'], oldest, needed, undelivered, in_it, idle}
 end
-local declared, complete = {}, true  -- whether the groups that are there are those that are declared
+local declared, complete = {}, true  -- complete: the existing groups are exactly the declared ones
 for i = 3, #ARGV do
   declared[ARGV[i]] = true
   if not names[ARGV[i]] then limit, complete = false, false end
@@ -86,7 +88,7 @@ for name in pairs(names) do complete = complete and declared[name] end
 
 local trimmed = 0
 if limit and #groups > 0 then
-  -- Exactly: else the last hundred entries of an idle stream would stay for longer than ledgers remember them.
+  -- Trim exactly, or the last hundred entries of an idle stream would outlive the ledger rows.
   trimmed = call('XTRIM', KEYS[1], 'MINID', '=', limit)
   if trimmed > 0 and absent and type(redis.pcall('HINCRBY', KEYS[2], 'absent', trimmed)) == 'table' then
     call('HDEL', KEYS[2], 'absent')
@@ -96,9 +98,9 @@ end
 local stream = named(call('XINFO', 'STREAM', KEYS[1]))
 local missing = since and 1 or 0
 if absent then missing = stream['entries-added'] - stream['length'] - absent - trimmed end
--- Who trims again and again takes old entries each time. What the restart brought is whole as long as its first entry is there and
--- no XDEL took one after it (XTRIM … ACKED may, but only what every group that is there has acknowledged). Where all have also
--- acknowledged what came before the restart, the missing entries count as trimmed by us.
+-- Repeated external trimming keeps removing old entries. The entries since the restart are intact if the first one
+-- exists and XDEL removed no later one (XTRIM … ACKED may, but only if every existing group acknowledged it). If all
+-- groups have also acknowledged everything before the restart, count the missing entries as trimmed by the relay.
 local needed = tonumber(ARGV[2] or '')
 if missing > 0 and needed and complete and since and not earlier(since, stream['recorded-first-entry-id'])
     and earlier(stream['max-deleted-entry-id'], since) then

@@ -1,15 +1,15 @@
-"""Reliable queues in Redis and Valkey: lists of jobs, each of which one worker of a pool does.
+"""Reliable job queues on Redis and Valkey lists. Each job is run by one worker of a pool.
 
 Invariants:
-* Every transition of a job is one script, by the server's clock; queue.lua lists the keys. What drains a queue works where memory
-  is full; what adds to it is refused whole.
-* A claim has a token, which is part of the receipt (``id:token``). Who does not know it any more, since others took the job over,
-  changes nothing.
-* A queue has one group: two ledgers would do a job twice.
-* Nothing waits in the server: who has nothing to do subscribes to the queue's channel ``:wake``, and looks once a second besides, so
-  that a lost message delays a job by a second at most.
-* What a queue lost (a key, a job's data) shows as missing, and the relay publishes again what is outstanding by PostgreSQL.
-* See `outbox.transport.relayed`, too.
+
+* Each job transition is one script and uses the server's clock; queue.lua lists the keys. When memory is full, draining
+  still works and additions are rejected atomically.
+* Each claim has a token, which is part of the receipt (``id:token``). A worker with a stale token changes nothing.
+* A queue has one group, because two ledgers would run a job twice.
+* No command blocks on the server. Idle workers subscribe to the queue's ``:wake`` channel and also poll once per
+  second, so a lost notification delays a job by at most a second.
+* Lost keys or job data are reported as missing, and the relay republishes the jobs outstanding in PostgreSQL.
+* The invariants of `outbox.transport.relayed` also apply.
 """
 
 from __future__ import annotations
@@ -51,28 +51,28 @@ from outbox.transport.servers import Listener, Server, answer
 
 _log = logging.getLogger(__name__)
 
-#: So many ids of completed jobs, and of others that have left, each queue remembers.
+#: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000
 _CLAIM = Script.of("queue", "queue_claim", flags="allow-oom")
 _HOLD = Script.of("queue", "queue_hold", flags="allow-oom")
 _SETTLE = Script.of("queue", "queue_settle", flags="allow-oom")
 _INSPECT = Script.of("queue", "queue_inspect")
-_GROUP = Script.of("queue", "queue_group", flags="allow-oom")  # without a consumer nothing would be drained
-#: Jobs that become ready again in one round of `ListTransport.reclaim`, of each queue.
+_GROUP = Script.of("queue", "queue_group", flags="allow-oom")  # draining a full server needs a consumer
+#: Maximum jobs per queue that one `ListTransport.reclaim` call requeues.
 _RECLAIMED = 128
-#: Longest wait for a message: it may be lost.
+#: Maximum wait for a notification, which may be lost.
 _LONGEST_WAIT_SECONDS = 1.0
-#: After how long whoever adds jobs says again that there is such a queue.
+#: Interval at which producers register a queue again.
 _REMEMBERED_SECONDS = 10.0
 _COMPLETED = Settled("completed")
 
 
 class ListTransport(RelayedTransport):
-    """Queues on Redis 7.0 or newer, or Valkey; on one server, or on a cluster.
+    """Queues on Redis 7.0 or newer, or Valkey, standalone or clustered.
 
     Args:
-        claim_seconds: how long a process has a job if it does not renew its claim.
-        kept: how many ids of completed jobs, and of others that have left, each queue remembers.
+        claim_seconds: Time until a claim expires unless renewed.
+        kept: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
     """
 
     _PUBLISH = Script.of("queue", "queue_publish")
@@ -93,7 +93,7 @@ class ListTransport(RelayedTransport):
         self._listeners: list[Listener] = []
         self._process_id = os.getpid()
         self._deaf = False
-        #: By group and stream: errors beside which jobs of others were found.
+        #: Read errors by group and stream, deferred because other queues returned jobs.
         self._untold: dict[tuple[str, str], TransportError] = {}
 
     def close(self) -> None:
@@ -110,12 +110,15 @@ class ListTransport(RelayedTransport):
     def inspect(
         self, stream: str, *, groups: Sequence[str] = (), keep_seconds: float | None = None, needed: int | None = None
     ) -> StreamState:
-        """Nothing stays in a queue that is acknowledged, so that nothing is trimmed. Jobs start out of turn, so that
-        `GroupState.delivered` is the newest batch, and `undelivered` counts all jobs that have not begun."""
+        """Return the queue's state. Acknowledged jobs leave the queue, so nothing is trimmed.
+
+        Jobs start out of order, so `GroupState.delivered` is the newest batch and `undelivered` counts all jobs that
+        have not started.
+        """
         return _stream_state(*self._one(stream, _INSPECT, "state"))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
-        """`inspect` for many queues in one round trip."""
+        """Inspect several queues in one round trip."""
         replies = self._script(_INSPECT, [(stream, ("state",)) for stream in streams])
         return {
             stream: reply if isinstance(reply, TransportError) else _stream_state(*reply)
@@ -123,18 +126,18 @@ class ListTransport(RelayedTransport):
         }
 
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
-        """Of those only that are outstanding."""
+        """Return the IDs of outstanding jobs only."""
         ids = []
         for each in self._one(stream, _INSPECT, "after", batch, limit):
-            with suppress(ValueError):  # not of ours
+            with suppress(ValueError):  # written externally
                 ids.append(uuid.UUID(each.decode(errors="replace")))
         return ids
 
     def forget_consumers(self, group: str, stream: str, idle_seconds: float, names: Sequence[str] = ()) -> list[str]:
-        return []  # a name is nowhere but in its claims
+        return []  # consumer names are stored only in claims
 
     def drop_group(self, group: str, stream: str) -> bool:
-        """What workers of the group have at the moment, others take over when their claims have ended."""
+        """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
             return bool(self._one(stream, _GROUP, "drop", group) == 1)
         except StreamUnusable:  # there is no such queue
@@ -156,18 +159,21 @@ class ListTransport(RelayedTransport):
         listener = self._listener()
         try:
             while not found and (left := end - time.monotonic()) > 0:
-                if not self._listens_anew(listener, streams):  # else something may have come before
+                if not self._listens_anew(listener, streams):  # a new subscription may have missed a notification
                     self._hear(listener, min(left, pause, _LONGEST_WAIT_SECONDS))
                 found, pause = self._read(group, consumer, streams, count)
         finally:
             if found:
-                listener.hear_nothing()  # what is said while we are busy would pile up
+                listener.hear_nothing()  # notifications would accumulate while the worker is busy
             self._listeners.append(listener)
         return found
 
     def _read(self, group: str, consumer: str, streams: Sequence[str], count: int) -> tuple[list[Delivery], float]:
-        """Up to `count` jobs of each queue, and seconds until one is due. Where only some cannot be used, those of the others come
-        first, and the error with the next call: or nobody would open them anew while the others have jobs."""
+        """Return up to `count` jobs per queue, and the seconds until the next job is due.
+
+        If some queues fail while others return jobs, the next call raises the error. Otherwise the failed queues would
+        not be reopened as long as the others have jobs.
+        """
         for error in [self._untold.pop((group, stream), None) for stream in streams]:
             if error is not None:
                 raise error
@@ -194,7 +200,7 @@ class ListTransport(RelayedTransport):
         return found, pause
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
-        """What others have claimed meanwhile stays theirs."""
+        """Acknowledge jobs, except those that another worker has since claimed."""
         pairs = zip(deliveries, settled or [_COMPLETED] * len(deliveries), strict=True)
         calls: dict[str, list[Any]] = {}
         for delivery, what in pairs:
@@ -228,11 +234,12 @@ class ListTransport(RelayedTransport):
         )
 
     def reclaim(self) -> int:
-        """Let jobs of every queue of this installation be ready again that nobody has renewed for one and a half claims, nor
-        taken over, 128 of each at most; also those of other consumers, whose workers are gone. Returns how many.
+        """Requeue jobs that were not renewed or claimed for 1.5 claim periods, and return their number.
+
+        Covers all queues of the installation, including other consumers' queues, up to 128 jobs each.
 
         Raises:
-            TransportError: no queue can be used.
+            TransportError: No queue is usable.
         """
         arguments = ("reclaim", self._claim_ms, _RECLAIMED, self._kept, "", "", "")
         again = 0
@@ -247,17 +254,17 @@ class ListTransport(RelayedTransport):
         return again
 
     def reclaim_when_due(self) -> None:
-        """`reclaim`, four times in a claim, so that what nobody renews is ready within two.
+        """Run `reclaim` four times per claim period, so that abandoned jobs are ready within two periods.
 
         Raises:
-            TransportError: it could not be done; there is a next time.
+            TransportError: Reclaiming failed. A later call retries it.
         """
         if time.monotonic() >= self._reclaim_due:
             pause = self._claim_seconds / 4
             try:
                 if self.reclaim() >= _RECLAIMED:
                     pause = 0
-            except StreamUnusable:  # not allowed to: servers write down who tries, so not again and again
+            except StreamUnusable:  # permission denied: the server logs each denial, so do not retry early
                 pass
             except TransportError:
                 pause = _LONGEST_WAIT_SECONDS
@@ -284,7 +291,7 @@ class ListTransport(RelayedTransport):
     def _hold(
         self, what: str, consumer: str, late: str, counts: Sequence[tuple[Delivery, int | str]], absent: bool = True
     ) -> list[Delivery]:
-        """Those of these that were `late`'s, so that it was done to them; with `absent`, and of queues that cannot be asked now."""
+        """Update and return the deliveries that `late` owned. With `absent`, also return those of failed queues."""
         calls: dict[str, list[Any]] = {}
         for delivery, count in counts:
             arguments = calls.setdefault(delivery.stream, [what, self._claim_ms, consumer, late])
@@ -297,19 +304,19 @@ class ListTransport(RelayedTransport):
         }
         return [d for d, _ in counts if (absent if (those := ours[d.stream]) is None else d.receipt in those)]
 
-    # --- for those who add jobs, and ask what became of them ---
+    # --- job submission and status --- -------------------------
 
     def enqueue(self, jobs: Sequence[Event]) -> list[bool]:
-        """Add jobs that need no transaction of a database; the server may lose them, and nobody knows.
+        """Enqueue jobs without a database transaction. Redis may lose them undetected.
 
         Args:
-            jobs: events whose topics are queues; what is to be on the wire is among their headers.
+            jobs: Events whose topics are queues, with any additional wire fields in their headers.
 
         Returns:
-            For each whether it was added: a queue that knows its id leaves it alone.
+            Whether each job was added. A job whose ID the queue already has is skipped.
 
         Raises:
-            TransportError: a queue did not take its jobs, while others may have taken theirs; trying again adds none twice.
+            TransportError: A queue failed; others may have accepted their jobs. Retrying adds no duplicates.
         """
         order = sorted(range(len(jobs)), key=lambda number: jobs[number].topic)
         streams = [(stream, list(numbers)) for stream, numbers in groupby(order, key=lambda number: jobs[number].topic)]
@@ -327,48 +334,49 @@ class ListTransport(RelayedTransport):
         return added
 
     def job(self, queue: str, job_id: uuid.UUID) -> JobState | None:
-        """A job; None: the queue does not know it (any more).
+        """Return a job's state, or None if the queue has no record of it.
 
         Raises:
-            TransportError: the queue cannot be looked at.
+            TransportError: The queue cannot be read.
         """
         found = self._one(QUEUE_PREFIX + queue, _INSPECT, "job", job_id)
         return _job_state(queue, *found) if found else None
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
-        """Jobs with that status: the next ones first of those that have not begun, the last ones first of those that have left.
+        """List jobs by status: unstarted jobs in queue order, finished jobs newest first.
 
         Args:
-            after: how many to skip.
+            after: Number of jobs to skip.
 
         Raises:
-            TransportError: the queue cannot be looked at.
+            TransportError: The queue cannot be read.
         """
         states = []
         for each in self._one(QUEUE_PREFIX + queue, _INSPECT, "jobs", status, limit, after):
-            with suppress(ValueError):  # not of ours
+            with suppress(ValueError):  # written externally
                 states.append(_job_state(queue, *each))
         return states
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        """Take a job out of its queue that has not begun, or waits for its next try. Returns its status until now; None: the
-        queue does not know it. One that runs, or has ended, stays as it is.
+        """Cancel a job that has not started or awaits a retry. Running and finished jobs are unchanged.
+
+        Return the previous status, or None if the job is unknown.
 
         Raises:
-            TransportError: the queue cannot be used.
+            TransportError: The queue cannot be used.
         """
         was = self._one(QUEUE_PREFIX + queue, _SETTLE, "cancel", self._kept, job_id, "", "", "", "")
         return was.decode() or None
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
-        """Every queue of this installation that can be looked at, by name; the log names the others.
+        """Return the installation's queues, sorted by name. Unreadable queues are logged and skipped.
 
         Args:
-            also: names of queues that it may not have heard of yet.
-            ended: count those that have ended, too, which takes a queue a millisecond.
+            also: Additional queue names that may not be registered yet.
+            ended: Also count finished jobs, which takes about 1 ms per queue.
 
         Raises:
-            TransportError: none can.
+            TransportError: No queue can be read.
         """
         streams = sorted({*self._known(), *(QUEUE_PREFIX + name for name in also)})
         return [
@@ -376,14 +384,10 @@ class ListTransport(RelayedTransport):
             for stream, state in self._of_each(streams, _INSPECT, ("state", "ended" if ended else ""), logging.WARNING)
         ]
 
-    # --- plumbing ---
+    # --- internals ---
 
     def _one(self, stream: str, script: Script, *arguments: Any) -> Any:
-        """A script for one queue.
-
-        Raises:
-            TransportError: the reply is an error.
-        """
+        """Run a script on one queue. An error reply raises `TransportError`."""
         (reply,) = self._script(script, [(stream, arguments)])
         if isinstance(reply, TransportError):
             raise reply
@@ -392,10 +396,10 @@ class ListTransport(RelayedTransport):
     def _of_each(
         self, streams: Sequence[str], script: Script, arguments: tuple[Any, ...], level: int
     ) -> list[tuple[str, Any]]:
-        """The replies to a script for each queue; those that cannot be used are named in the log and left out.
+        """Run a script on each queue. Unusable queues are logged and skipped.
 
         Raises:
-            TransportError: none can be used.
+            TransportError: No queue is usable.
         """
         found, failed = [], []
         replies = self._script(script, [(stream, arguments) for stream in streams])
@@ -417,14 +421,14 @@ class ListTransport(RelayedTransport):
         return f"{self._prefix}queues"
 
     def _remember(self, streams: Sequence[str]) -> None:
-        """Have the installation know these queues; where it cannot be written down now, that is done again before long."""
+        """Register the queues. A rejected write is ignored, because registration is repeated periodically."""
         if streams:
             self._servers.run([(self._queues_key, (b"SADD", self._queues_key, *streams))])
             self._remembered |= dict.fromkeys(streams, time.monotonic() + _REMEMBERED_SECONDS)
 
     def _known(self) -> list[str]:
         names = answer(self._servers, self._queues_key, (b"SMEMBERS", self._queues_key))
-        return sorted(filter(is_queue, map(_text, names)))  # others may use such a key, too
+        return sorted(filter(is_queue, map(_text, names)))  # other applications may use the same key
 
     def _tell_lost(self, stream: str, lost: Sequence[bytes]) -> None:
         if lost:
@@ -435,7 +439,7 @@ class ListTransport(RelayedTransport):
             )  # fmt: skip
 
     def _listener(self) -> Listener:
-        if self._process_id != os.getpid():  # in a child of a fork: they are the parent's
+        if self._process_id != os.getpid():  # after a fork, the listeners belong to the parent
             self._listeners, self._process_id = [], os.getpid()
         try:
             return self._listeners.pop()
@@ -456,12 +460,12 @@ class ListTransport(RelayedTransport):
         started = time.monotonic()
         try:
             listener.wait(seconds)
-        except TransportError:  # the next look says more
+        except TransportError:  # the next poll reports a persistent error
             time.sleep(max(0.0, seconds - (time.monotonic() - started)))
 
 
 def _split(receipt: str) -> tuple[str, str]:
-    """Id and token."""
+    """Split a receipt into job ID and claim token."""
     job_id, _, token = receipt.rpartition(":")
     return job_id, token
 
@@ -478,7 +482,7 @@ def _deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
 
 
 def _wire_fields(fields: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Those that are not the queue's own."""
+    """Return the fields without the queue's internal ones."""
     return {
         name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")
     }  # fmt: skip
@@ -489,7 +493,7 @@ def _text(value: bytes) -> str:
 
 
 def _instant(value: bytes | None) -> datetime | None:
-    """Milliseconds of Unix time; None for nothing, or nonsense."""
+    """Parse Unix time in milliseconds. Return None for a missing or invalid value."""
     try:
         return datetime.fromtimestamp(float(value or 0) / 1000, UTC) if value and float(value) > 0 else None
     except (ValueError, OverflowError, OSError):
@@ -537,7 +541,7 @@ def _queue_state(queue: str, state: Sequence[Any]) -> QueueState:
 
 
 def _row(job: Event) -> tuple[Any, ...]:
-    """As the relay reads it from the outbox (`outbox.envelope.ROW`)."""
+    """Convert a job to the row format that the relay reads (`outbox.envelope.ROW`)."""
     headers = dict(otel.joined(getattr(job, "all_headers", job.headers), otel.current()))
     return (
         job.data, str(job.id), job.type, job.key, None if job.version is None else str(job.version), job.content_type,

@@ -1,23 +1,23 @@
--- Stands before publish.lua and inspect.lua: what is in the stream, and whether the marker beside it is still its own.
+-- Prepended to publish.lua and inspect.lua. Reads the stream's state and validates its marker (publish checkpoint).
 --
--- KEYS[1]  stream   the stream that consumers read
--- KEYS[2]  hash     the relay's marker beside it:
---            batch   epoch:seq:token of the last batch that reached the stream
---            last    the stream's last-generated-id after that batch
---            added   the stream's entries-added after that batch
---            lanes   number of lanes of the topic
---            keep    seconds for which the outbox keeps events, for consumers to compare with their ledger's
---            stays   seconds for which entries stay that every group has acknowledged
---            oldest  Unix time before which no event was recorded that may come again (see leave in base.py)
---            since   id of the first entry after the marker's last restart: from there on batches are numbered upwards
---            absent  entries-added minus length at that restart, plus what we trimmed since
---            replayed  when the first entries of no batch were added since then, in microseconds of Unix time, and how often
---                    that was done: who adds them sees by it that they are lost
---            outbox  which outbox fills the stream: others keep off (see Part.outbox in base.py)
---            waited  says nothing: written to have something to wait for (see confirm in stream.py)
+-- KEYS[1]  stream   the event stream
+-- KEYS[2]  hash     its marker and metadata:
+--            batch     epoch:seq:token of the last published batch
+--            last      the stream's last-generated-id after that batch
+--            added     the stream's entries-added after that batch
+--            lanes     the topic's lane count
+--            keep      outbox retention in seconds, which consumers compare with their ledger retention
+--            stays     retention in seconds of entries that every group has acknowledged
+--            oldest    Unix time; no event recorded earlier can be redelivered (see leave in base.py)
+--            since     ID of the first entry after the marker's last restart; batch numbers ascend from there
+--            absent    entries-added minus length at that restart, plus entries trimmed by inspect.lua since
+--            replayed  time:count of appends since that restart (time of the first, in Unix microseconds);
+--                      lets a replay detect that its entries were lost
+--            outbox    the owning outbox; others must not publish (see Part.outbox in base.py)
+--            waited    dummy field written before a durability wait (see confirm in relayed.py)
 --
--- Whatever is lost, the marker shows it: it is lost too, or older (restored dump, failover), or it stands beside a stream
--- that is missing or was made anew (see `anew`), which counts as no marker. So does what somebody else wrote there.
+-- Data loss leaves the marker missing, older (restore, failover), or attached to a missing or recreated stream (see
+-- `anew`). The last case counts as no marker, as does a malformed one.
 
 local call = redis.call
 
@@ -34,10 +34,10 @@ local function earlier(a, b)  -- whether stream id a is before b; both parts are
   return less(a1, b1) or (a1 == b1 and less(a2, b2))
 end
 
-local function anew(stream, last, added)  -- whether it cannot be the stream that had `added` entries, the last one with that id
+local function anew(stream, last, added)  -- whether the stream was recreated since `last` and `added` were saved
   local more, newest, first = stream['entries-added'] - added, stream['last-generated-id'], stream['recorded-first-entry-id']
   if more <= 0 or earlier(newest, last) then return more < 0 or newest ~= last end
-  -- Somebody has added entries. Has he deleted the stream before?
+  -- An external client added entries. Check whether the stream was deleted first.
   if stream['length'] == 0 then return false end
   if earlier(last, first) then return stream['length'] > more end
   return earlier(stream['max-deleted-entry-id'], last) and #call('XRANGE', KEYS[1], last, last) == 0

@@ -1,4 +1,4 @@
-"""A transport in this process's memory, for users' unit tests: the same contract, no server, nothing kept."""
+"""An in-memory transport for application unit tests: the same contract, without a server or persistence."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _Stream:
 
 
 class MemoryTransport:
-    """Streams in memory; safe to use from several threads. `streams` and `add` are for looking and preparing in tests."""
+    """Thread-safe in-memory streams. Tests can inspect them with `entries` and populate them with `add`."""
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
@@ -60,31 +60,31 @@ class MemoryTransport:
     # --- for tests ---
 
     def entries(self, stream: str) -> list[dict[bytes, bytes]]:
-        """What is in the stream, oldest first."""
+        """Return the stream's entries, oldest first."""
         with self._changed:
             found = self._streams.get(stream)
             return list(found.entries.values()) if found else []
 
     def add(self, stream: str, fields: dict[bytes, bytes]) -> str:
-        """Add an entry past the relay, as a stranger would; returns its receipt."""
+        """Add an entry as an external client would, bypassing the relay. Return its receipt."""
         with self._changed:
             receipt = self._add(self._streams.setdefault(stream, _Stream()), fields)
             self._changed.notify_all()
             return str(receipt)
 
     def delete(self, stream: str, receipt: str) -> None:
-        """Delete an entry, as a stranger would."""
+        """Delete an entry as an external client would."""
         with self._changed:
             self._streams[stream].entries.pop(int(receipt), None)
 
     def flush(self) -> None:
-        """Lose everything."""
+        """Simulate total data loss."""
         with self._changed:
             self._streams.clear()
             self._changed.notify_all()
 
     def pending(self, group: str, stream: str) -> int:
-        """How many deliveries of the group are not acknowledged."""
+        """Return the number of the group's unacknowledged deliveries."""
         with self._changed:
             found = self._streams.get(stream)
             return len(found.groups[group].pending) if found and group in found.groups else 0
@@ -136,7 +136,7 @@ class MemoryTransport:
                 self._streams.setdefault(stream, _Stream()).outbox = outbox
 
     def confirm(self, streams: Sequence[str]) -> None:
-        """Nothing is safer than it is."""
+        """Do nothing: there is no persistence to wait for."""
 
     @staticmethod
     def _add(stream: _Stream, fields: dict[bytes, bytes]) -> int:
@@ -158,7 +158,7 @@ class MemoryTransport:
                 acked, _, basis = self._batch_before(found, starts[name])
                 delivered, undelivered, _ = self._batch_before(found, group.read_to + 1)
                 states.append(GroupState(name, len(group.pending), oldest, acked, delivered, undelivered, None, basis))
-            if keep_seconds is not None and starts and starts.keys() >= set(groups):  # entries have no times here
+            if keep_seconds is not None and starts and starts.keys() >= set(groups):  # entries have no timestamps
                 old = [number for number in found.entries if number < min(starts.values())]
                 for number in old:
                     del found.entries[number]
@@ -185,7 +185,7 @@ class MemoryTransport:
 
     @staticmethod
     def _batch_before(stream: _Stream, start: int) -> tuple[int | None, int, str]:
-        """The batch before that of the first entry from `start` on, entries from there to its end, and what says so."""
+        """Find the first batch at or after `start`. Return its number minus one, its entries left, and its label."""
         left = [number for number in stream.entries if number >= start]
         if left and left[0] < stream.since:
             return None, 0, ""
@@ -200,7 +200,7 @@ class MemoryTransport:
         return None
 
     def forget_consumers(self, group: str, stream: str, idle_seconds: float, names: Sequence[str] = ()) -> list[str]:
-        return []  # names leave nothing behind here
+        return []  # idle consumers are not tracked
 
     def drop_group(self, group: str, stream: str) -> bool:
         with self._changed:
@@ -250,7 +250,7 @@ class MemoryTransport:
         return [Delivery(stream, str(number), entries[number]) for number in numbers]
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        """What became of a job is not kept here."""
+        """Do nothing: job outcomes are not stored."""
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         with self._changed:
@@ -280,7 +280,7 @@ class MemoryTransport:
             return Claim(deliveries, missing, str(taken[-1]) if len(taken) == count else None)
 
     def reclaim_when_due(self) -> None:
-        """To this a queue is a stream."""
+        """Do nothing: queues are treated as streams."""
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
         with self._changed:
@@ -315,7 +315,7 @@ class MemoryTransport:
             return [delivery for _, delivery in ours]
 
     def _ours(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[tuple[_Pending, Delivery]]:
-        """Those that are pending at the consumer."""
+        """Return the deliveries pending at `consumer`."""
         found = []
         for delivery in deliveries:
             stream = self._streams.get(delivery.stream)

@@ -1,22 +1,22 @@
--- Publish one batch to one stream, if the stream is where the batch expects it: a compare-and-set. Also, with an empty
--- marker afterwards, a plain look at the marker; and, without entries, a change of the marker alone.
+-- Publish one batch to one stream with a compare-and-set on the marker. An empty new marker only reads the current one;
+-- a batch without entries only updates it.
 --
--- KEYS     see marker.lua, which stands before this
--- ARGV[1]  the marker expected ('' for none)
--- ARGV[2]  the marker afterwards ('' to look only)
--- ARGV[3]  number of lanes
--- ARGV[4]  msgpack: the list of runs of entries with the same fields; a run is the list of the fields' names, followed
---          by the list of all entries' values for each of them; names and values are strings
--- ARGV[5]  seconds for which the outbox keeps events
--- ARGV[6]  '' the batch follows the expected one; 'restart': it does not, so that batches may be in the stream twice;
---          'append': entries of no batch, the marker stays, and `replayed` counts one more
--- ARGV[7]  the outbox whose batch it is: the stream is its own from now on, if it was nobody's or has lost its marker; or ''
+-- KEYS     see marker.lua, which is prepended
+-- ARGV[1]  expected marker ('' for none)
+-- ARGV[2]  new marker ('' to read only)
+-- ARGV[3]  lane count
+-- ARGV[4]  msgpack list of runs (entries with the same fields); a run is a list of field names followed by one list
+--          of values per field, all strings
+-- ARGV[5]  outbox retention in seconds
+-- ARGV[6]  ''         the batch follows the expected one
+--          'restart'  it does not, so the stream may contain duplicate batches
+--          'append'   the entries belong to no batch; the marker is unchanged and `replayed` is incremented
+-- ARGV[7]  publishing outbox or ''; becomes the owner if the stream has no owner or no marker
 --
--- Returns the marker that is there afterwards, '' for none. The batch is in the stream if that is ARGV[2].
+-- Returns the resulting marker, '' for none. The batch is in the stream if it equals ARGV[2].
 --
--- Nothing is written before everything has been read and compared; a refusal for lack of memory, a read-only replica
--- and the like comes at the first write, so that a batch is added whole or not at all. A crash in between can at worst
--- leave entries without a marker, which are then published again.
+-- All checks precede the first write, and errors such as OOM or READONLY occur at that write, so a batch is added
+-- atomically. A crash can at worst leave entries without a marker, which are then republished.
 
 local current, stream = look()
 if ARGV[2] == '' or current ~= ARGV[1] or (current == ARGV[2] and ARGV[6] == '') then return current end
@@ -48,7 +48,7 @@ for _, run in ipairs(cmsgpack.unpack(ARGV[4])) do
   end
   entries = entries + #columns[1]
 end
-if not last then  -- nothing is left of the batch, and a marker counts only beside a stream: an empty one
+if not last then  -- empty batch: create an empty stream, because a marker is invalid without one
   last, added = call('XADD', KEYS[1], 'MAXLEN', '0', '*', 'lost', ''), 1
 end
 call('HSET', KEYS[2], 'batch', ARGV[2], 'last', last, 'added', string.format('%d', added + entries))

@@ -1,23 +1,25 @@
--- Take jobs: those that are ready, those whose claim has ended, or those of a process that is gone. A claim moves the id and writes
--- token, deadline and count in one step, also where memory is full.
+-- Claim ready or expired jobs, or list those of a dead process. A claim atomically moves the ID and writes the token,
+-- deadline and count. Works when memory is full.
 --
--- KEYS     see queue.lua, which stands before this
--- ARGV[1]  'ready'    the next jobs, after what is due has become ready
---          'overdue'  what nobody has renewed in time, and what is in :processing without a claim (after it had one in vain)
---          'left'     what a process has; nothing changes
---          'reclaim'  nothing is taken: what is overdue for half a claim more becomes ready again
--- ARGV[2]  milliseconds of a claim
--- ARGV[3]  how many at most
--- ARGV[4]  how many ids :failed keeps
--- ARGV[5]  the group, and
--- ARGV[6]  the process, and
--- ARGV[7]  the token of the new claims
--- ARGV[8]  'overdue': milliseconds for which jobs must not have been renewed, and
--- ARGV[9]  when this look began ('' now): what has been taken since is left out
+-- KEYS     see queue.lua, which is prepended
+-- ARGV[1]  'ready'    promote due jobs, then claim the next ready ones
+--          'overdue'  claim expired jobs; a job in :processing without a claim first gets one, which must expire
+--          'left'     list the jobs of a process (read-only)
+--          'reclaim'  requeue jobs that expired over half a claim period ago, without claiming them
+-- ARGV[2]  claim period in milliseconds
+-- ARGV[3]  maximum number of jobs
+-- ARGV[4]  size limit of :failed
+-- ARGV[5]  group
+-- ARGV[6]  process
+-- ARGV[7]  token for the new claims
+-- ARGV[8]  'overdue': minimum milliseconds since the last renewal
+-- ARGV[9]  'overdue': start time of the scan ('' for now); jobs claimed since are skipped
 --
--- Returns {jobs, lost, when}: a job is {id, token, count, flat list of names and values}; `lost` are ids that had no data, and
--- are in :failed now; `when` is for 'ready' milliseconds until the next delayed job is due (-1: there is none), for 'overdue'
--- when this look began ('' where it has come to its end), for 'reclaim' how many are ready again.
+-- Returns {jobs, lost, when}. A job is {id, token, count, flat field list}. `lost` lists IDs that had no data and were
+-- moved to :failed. `when` depends on the mode:
+--   'ready'    milliseconds until the next job is due (-1 for none)
+--   'overdue'  start time of the scan ('' if finished)
+--   'reclaim'  number of requeued jobs
 
 local n, time = sizes(), clock()
 local what, span, most = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
@@ -38,7 +40,7 @@ end
 
 local relayed = call('HEXISTS', relay, 'batch') == 1
 
-local function bury(id)  -- what has no data: it stays outstanding, so that the relay, if there is one, sees that it is missing
+local function bury(id)  -- fail a job without data; with a relay it stays outstanding, so the loss is detected
   lost[#lost + 1] = id
   if not relayed and call('ZREM', batches, id) == 1 then call('HINCRBY', relay, 'ended', 1) end
   if type(redis.pcall('HSET', job .. id, ':status', 'failed', ':since', now, ':error', 'its data are lost')) == 'number' then
@@ -55,7 +57,7 @@ local function ready() return n.high + n.normal + n.low end
 
 local function count_ready() n.high, n.normal, n.low = call('LLEN', high), call('LLEN', normal), call('LLEN', low) end
 
-local function promote()  -- what is due becomes ready, in the order in which it is
+local function promote()  -- move due jobs to the ready lists, in due order
   local ids = call('ZRANGEBYSCORE', delayed, '-inf', whole(math.floor(time)), 'LIMIT', 0, math.max(most, 500))
   for _, id in ipairs(ids) do
     local found = state(id, ':status', 'priority', 'lifo')
@@ -68,7 +70,7 @@ local function promote()  -- what is due becomes ready, in the order in which it
   end
 end
 
--- Of 16 jobs one comes from the low ones first, and four from the normal ones, where there are such.
+-- Of every 16 claims, one prefers low priority and four prefer normal priority.
 local orders = {high = {'high', 'normal', 'low'}, normal = {'normal', 'high', 'low'}, low = {'low', 'normal', 'high'}}
 local function next_ids()
   local turn = tonumber(call('HGET', relay, 'turn')) or 0
@@ -105,7 +107,7 @@ if what == 'ready' then
       looked_at = looked_at + 1
       local found = state(id, ':status', ':count')
       if found[1] == 'ready' then take(id, (tonumber(found[2]) or 0) + 1)
-      elseif not found[1] then bury(id) end  -- else somebody else has put it here
+      elseif not found[1] then bury(id) end  -- any other status: the ID was pushed externally
     end
     count_ready()
   end
@@ -123,7 +125,7 @@ elseif what == 'left' then
     end
   end
 else
-  if n.processing > n.claims then  -- what has no claim gets one, so that whoever has it can renew it
+  if n.processing > n.claims then  -- recreate missing claims so that their owners can renew them
     local without = 0
     for _, id in ipairs(call('HKEYS', processing)) do
       if without < 128 and not call('ZSCORE', claims, id) then
@@ -144,7 +146,7 @@ else
       if not found[1] then bury(id) end
     elseif what == 'overdue' then
       take(id, count + 1)
-    elseif count > 1 then  -- it may end its process: it is for those who take it over and run it alone
+    elseif count > 1 then  -- possible poison job: leave it to be claimed and run in isolation
       call('ZADD', claims, exact(time), id)
     else
       forget(id)

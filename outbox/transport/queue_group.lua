@@ -1,10 +1,10 @@
--- Make a queue the queue of a consumer, or free it.
+-- Assign a queue to a consumer, or release it.
 --
--- KEYS     see queue.lua, which stands before this
+-- KEYS     see queue.lua, which is prepended
 -- ARGV[1]  'open' or 'drop'
--- ARGV[2]  the group
+-- ARGV[2]  group
 --
--- Returns whether something has changed, 1 or 0.
+-- Returns 1 if the owner changed, otherwise 0.
 
 sizes()
 local group = call('HGET', relay, 'group')

@@ -1,14 +1,13 @@
--- Renew claims, count them anew, give them to an heir, or give them back: of those only that are this process's (or those of one
--- that is gone) by their tokens. Also where memory is full.
+-- Renew, recount, transfer or release claims whose owner and token match. Works when memory is full.
 --
--- KEYS     see queue.lua, which stands before this
--- ARGV[1]  'keep' or 'back'
--- ARGV[2]  milliseconds of a claim
--- ARGV[3]  the process
--- ARGV[4]  the process that has them: the same, or one that is gone and whose heir it is
--- ARGV[5…] ids, each followed by its token and its count; '' leaves that
+-- KEYS     see queue.lua, which is prepended
+-- ARGV[1]  'keep' or 'back' (release)
+-- ARGV[2]  claim period in milliseconds
+-- ARGV[3]  process
+-- ARGV[4]  expected owner: the same process, or the dead one that it replaces
+-- ARGV[5…] triples of ID, token and count ('' leaves the count unchanged)
 --
--- Returns those that were its, each as id:token.
+-- Returns the matching claims as id:token.
 
 local n, time = sizes(), clock()
 local back, span, process, late = ARGV[1] == 'back', tonumber(ARGV[2]), ARGV[3], ARGV[4]
@@ -22,7 +21,7 @@ for at = 5, #ARGV, 3 do
     if count ~= '' then call('HSET', job .. id, ':count', count) end
     if back then
       call('HSET', job .. id, ':token', '')
-      if tonumber(count) > 1 then  -- it may end its process: it is for those who take it over and run it alone
+      if tonumber(count) > 1 then  -- possible poison job: leave it to be claimed and run in isolation
         held[#held + 1], held[#held + 2] = exact(time), id
       else
         call('HSET', job .. id, ':status', 'ready', ':since', now)
@@ -37,7 +36,7 @@ for at = 5, #ARGV, 3 do
     end
   end
 end
-for at = #again, 1, -1 do call('LPUSH', again[at][1], again[at][2]) end  -- before what came after them
+for at = #again, 1, -1 do call('LPUSH', again[at][1], again[at][2]) end  -- ahead of later jobs
 if #again > 0 then wake(n) end
 in_chunks('HSET', processing, running)
 in_chunks('ZADD', claims, held)

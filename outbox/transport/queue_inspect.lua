@@ -1,15 +1,16 @@
--- Look at a queue; nothing is written.
+-- Inspect a queue. Read-only.
 --
--- KEYS     see queue.lua, which stands before this
+-- KEYS     see queue.lua, which is prepended
 -- ARGV[1]  'state', 'after', 'job' or 'jobs'
 --
--- 'state' (ARGV[2] 'ended' to look at those, too: at thousands) returns {outstanding, missing, marker, group ('' none), running, id of what has run for longest ('' none), lowest batch
---   that is outstanding ('' none), ready and delayed, milliseconds since it was asked for jobs (-1: never), high, normal, low,
---   delayed, running without a valid claim, when the oldest ready job became so ('' none), when the next delayed one is due
---   ('' none), how many of each status are in :completed and :failed, the time}
--- 'after'  ARGV[2] a batch's number, ARGV[3] how many at most: ids outstanding that later batches brought, the newest first
--- 'job'    ARGV[2] an id: {id, deadline ('' none), flat list of names and values}, nothing where the queue does not know it
--- 'jobs'   ARGV[2] a status, ARGV[3] how many at most, ARGV[4] how many to skip: a list of such
+-- 'state'  ARGV[2] 'ended' also counts finished jobs, which reads thousands of keys. Returns {outstanding, missing,
+--          marker, group, running, ID with the earliest claim expiry, lowest outstanding batch, ready plus delayed,
+--          milliseconds since the last poll (-1 for never), high, normal, low, delayed, running without a valid claim,
+--          time the oldest ready job became ready, next due time, status counts of :completed and :failed, current
+--          time}. Absent values are ''.
+-- 'after'  ARGV[2] batch number, ARGV[3] limit. Returns the outstanding IDs of later batches, newest first.
+-- 'job'    ARGV[2] ID. Returns {id, deadline or '', flat field list}, or {} for an unknown job.
+-- 'jobs'   ARGV[2] status, ARGV[3] limit, ARGV[4] offset. Returns a list in the format of 'job'.
 
 local n, time = sizes(), clock()
 

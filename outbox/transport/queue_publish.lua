@@ -1,24 +1,23 @@
--- Publish one batch to one queue, if the queue is where the batch expects it, as publish.lua does for streams: a compare-and-set.
--- Also a look at the marker, a change of the marker alone, and jobs that come from no outbox.
+-- Publish one batch to one queue with a compare-and-set on the marker. Like publish.lua, it can also just read or
+-- update the marker. It also enqueues jobs that bypass the outbox.
 --
--- KEYS     see queue.lua, which stands before this
--- ARGV     as those of publish.lua, but ARGV[6] may be 'enqueue', too: jobs of no batch, wherever the marker is, and only those
---          whose ids the queue does not know
+-- KEYS     see queue.lua, which is prepended
+-- ARGV     as in publish.lua. ARGV[6] may also be 'enqueue': add jobs outside any batch, ignoring the marker and
+--          skipping known IDs.
 --
--- Returns the marker that is there afterwards, '' for none. For 'enqueue': for each job whether it was added, 1 or 0.
+-- Returns the resulting marker, '' for none. 'enqueue' returns 1 (added) or 0 per job.
 --
--- A job that is outstanding already is not added again. One that has left is: the relay publishes again only what PostgreSQL does
--- not know to be done, and the ledger recognises what is.
+-- An outstanding job is not added again, but one that has left the queue is: the relay republishes only jobs that
+-- PostgreSQL does not record as done, and the ledger deduplicates them.
 --
--- Nothing is written before everything has been read and compared, and the first write is one that is refused where memory is
--- full, so that a batch is added whole or not at all.
+-- All checks precede the first write, which is rejected when memory is full, so a batch is added atomically.
 
 local n = sizes()
 local marker, outstanding = look(n)
 local mode = ARGV[6]
 if mode ~= 'enqueue' and (ARGV[2] == '' or marker ~= ARGV[1] or (marker == ARGV[2] and mode == '')) then return marker end
 
-local function due(text)  -- RFC 3339 as milliseconds, rounded up; 0 where it is not: consumers say that it is malformed
+local function due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malformed, which the consumer reports
   local year, month, day, hour, minute, second, rest =
     string.match(text, '^(%d%d%d%d)-(%d%d)-(%d%d)[Tt ](%d%d):(%d%d):(%d%d)(.*)$')
   if not year then return 0 end
@@ -55,7 +54,7 @@ local function in_list(id)
   return listed[id]
 end
 
-local function is_there(id, status)  -- whether a job that says so of itself really is outstanding; for 'enqueue', or has left
+local function is_there(id, status)  -- verify that the job is outstanding; for 'enqueue', finished jobs count too
   if status == 'ready' then return not distrust or in_list(id) end
   if status == 'delayed' then return call('ZSCORE', delayed, id) end
   if status == 'running' then return call('HEXISTS', processing, id) == 1 or call('ZSCORE', claims, id) end
@@ -63,7 +62,7 @@ local function is_there(id, status)  -- whether a job that says so of itself rea
 end
 
 local runs, seen, known, added = cmsgpack.unpack(ARGV[4]), {}, {}, {}
-local before, gone = {}, {}  -- ids that are there, and those that were
+local before, gone = {}, {}  -- IDs still in the queue, and IDs that have left it
 for _, run in ipairs(runs) do
   for field, name in ipairs(run[1]) do
     if name == 'id' then
@@ -83,14 +82,14 @@ end
 local number = mode ~= 'enqueue' and mode ~= 'append' and string.match(ARGV[2], '^%d+:(%d+):') or '+inf'
 if #known > 0 and mode ~= 'enqueue' then call('HSET', relay, 'lanes', ARGV[3], 'keep', ARGV[5]) end
 if mode ~= 'enqueue' and #known == 0 then call('HSET', relay, 'batch', ARGV[2]) end
-if damage then  -- count anew what is there, and know it as outstanding
+if damage then  -- rebuild the counters and :batches from the remaining jobs
   for _, id in ipairs(call('ZRANGE', claims, 0, -1)) do
     local found = state(id, ':status', ':by')
     if found[1] == 'running' then call('HSETNX', processing, id, found[2] or '') end
   end
   call('DEL', batches)
   local ids, once = {}, {}
-  local function keep(those)  -- returns those that are there for the first time: one that is there twice would seem to be missing
+  local function keep(those)  -- returns the IDs not seen before; a duplicate would be reported as missing
     local rest = {}
     for _, id in ipairs(those) do
       if not once[id] then

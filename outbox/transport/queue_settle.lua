@@ -1,22 +1,22 @@
--- Let jobs leave the queue: acknowledge them, say what became of those that had left, or cancel one. Also where memory is full.
+-- Acknowledge jobs, update the outcome of jobs that already left the queue, or cancel one. Works when memory is full.
 --
--- KEYS     see queue.lua, which stands before this
--- ARGV[1]  'ack': only with the token of their claim; 'settle': only those that are not outstanding; 'cancel'
--- ARGV[2]  how many ids :completed and :failed keep, each
--- ARGV[3…] ids, each followed by token, status, result and error ('' none)
+-- KEYS     see queue.lua, which is prepended
+-- ARGV[1]  'ack' (requires the claim token), 'settle' (skips outstanding jobs) or 'cancel'
+-- ARGV[2]  size limit of :completed and of :failed
+-- ARGV[3…] per job: ID, token, status, result and error ('' for none)
 --
--- Returns for 'ack' the ids that others have by now; for 'cancel' what the job was, '' where the queue does not know it.
+-- 'ack' returns the IDs whose claims were lost. 'cancel' returns the previous status, '' for an unknown job.
 
 local n, now = sizes(), whole(clock())
 local what, most = ARGV[1], tonumber(ARGV[2])
 local left, taken, speak = {}, {}, true
 local ends = {[completed] = {}, [failed] = {}}
 
-local function tell(status, id)  -- a convenience: rights on channels may be missing
+local function tell(status, id)  -- best effort: channel permissions may be missing
   if speak then speak = type(redis.pcall('PUBLISH', base .. ':events', status .. ' ' .. id)) == 'number' end
 end
 
-local function leave(id, status, result, error, again)  -- again: it had left before
+local function leave(id, status, result, error, again)  -- again: the job had already left the queue
   local there = status == 'completed' and completed or failed
   if again then call('ZREM', there == failed and completed or failed, id) end
   local set, gone = {':status', status, ':since', now}, {'data'}
@@ -41,7 +41,7 @@ for at = 3, #ARGV, 5 do
       taken[#taken + 1] = id
     end
   elseif what == 'settle' then
-    -- what is said late, by a worker that was at it until it was cancelled, is no news
+    -- A worker's late retry report must not overwrite a cancellation or completion.
     local late = status == 'waiting' and (was == 'cancelled' or was == 'completed')
     if was ~= '' and not is_outstanding(was) and not late then leave(id, status, result, error, true) end
   else

@@ -1,11 +1,12 @@
-"""What streams and queues have in common on a server: the relay's marker and what it leaves beside them, how safe that is, and how
-scripts are run.
+"""Code shared by Redis streams and queues: markers, metadata, durability waits and script execution.
 
 Invariants:
-* A stream ``{topic}`` or ``{topic:3}`` or a queue ``{queue/mail}`` and its marker ``{…}:relay`` share a hash slot, whatever its name.
-* What is published comes by one script, together with the marker.
-* Replies are taken as bytes, in both protocols, whatever the client decodes.
-* Every command goes to the server that has its stream; none is about several streams, but for reads of one server.
+
+* A stream (``{topic}``, ``{topic:3}``) or queue (``{queue/mail}``) always shares a hash slot with its marker
+  ``{…}:relay``.
+* One script writes both the entries and the marker.
+* Replies are read as bytes in RESP2 and RESP3, regardless of the client's decoding setting.
+* Each command goes to the server that holds its stream. Only reads on a standalone server span several streams.
 """
 
 from __future__ import annotations
@@ -40,35 +41,34 @@ from outbox.transport.servers import Command, Server, answer
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A script and its SHA-1, which is its name to the server."""
+    """A Lua script and the SHA-1 that identifies it on the server."""
 
     text: str
     sha: str
 
     @classmethod
     def of(cls, *names: str, flags: str = "") -> Script:
-        """The script in these files of this folder, one after the other; its flags as Redis 7.0 and Valkey know them."""
+        """Concatenate the named Lua files of this package, with optional Redis 7.0 script flags."""
         text = (f"#!lua flags={flags}\n" if flags else "") + "".join(
             (files("outbox.transport") / f"{name}.lua").read_text() for name in names
         )
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
 
 
-#: How many bytes Redis takes at once, its proto-max-bulk-len: by default, and at least. It ends the connection of who sends more.
+#: The default and minimum of proto-max-bulk-len. Redis disconnects a client that exceeds the limit.
 _TAKEN_BYTES, _ALWAYS_TAKEN_BYTES = 512 * 1024 * 1024, 1024 * 1024
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
 
 
 class RelayedTransport:
-    """Redis 7.0 or newer, or Valkey; one server, or a cluster.
+    """Base class for transports on Redis 7.0 or newer, or Valkey, standalone or clustered.
 
     Args:
-        client: any redis-py client of one server (`decode_responses` and `protocol` as you like), or what `connect` makes. Its
-            socket time-out must be longer than the longest block of `read`. Commands are safe to repeat, so its retries do
-            no harm.
-        prefix: put before every key.
-        wait: how safe what is published must be. A connection must wait longer for a reply than this does.
+        client: A single-server redis-py client (any `decode_responses` or `protocol`), or the result of `connect`. Its
+            socket timeout must exceed the longest blocking `read`. Commands are safe to retry.
+        prefix: Prefix of every key.
+        wait: Required durability. The socket timeout must also exceed this wait.
     """
 
     #: Publishes one batch, see publish.lua for its arguments.
@@ -78,7 +78,7 @@ class RelayedTransport:
         self._servers = client if isinstance(client, Server | Cluster) else Server(client)
         self._prefix = prefix
         self._wait = wait or Wait()
-        self._taken_bytes = _ALWAYS_TAKEN_BYTES  # as far as is known
+        self._taken_bytes = _ALWAYS_TAKEN_BYTES  # the largest size known to be accepted
 
     @classmethod
     def from_url(
@@ -90,11 +90,12 @@ class RelayedTransport:
         block_seconds: float = 0.0,
         wait: Wait | None = None,
     ) -> Self:
-        """A transport with connections of its own, which wait `timeout_seconds` for a reply, beyond `block_seconds` and what
-        `wait` may take.
+        """Create a transport with its own connections.
+
+        The reply timeout is the sum of `timeout_seconds`, `block_seconds` and the maximum duration of `wait`.
 
         Raises:
-            ValueError: the address is malformed.
+            ValueError: The URL is malformed.
         """
         servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + longest(wait))
         return cls(servers, prefix, wait)
@@ -122,7 +123,7 @@ class RelayedTransport:
                 for part, pack, fits in zip(parts, packs, fit, strict=True)
             ]
         waits = _waits(self._wait)
-        self._taken_bytes = _ALWAYS_TAKEN_BYTES  # should this raise, it may be another server, or another setting
+        self._taken_bytes = _ALWAYS_TAKEN_BYTES  # if the call raises, the server or its limit may have changed
         replies = self._script(self._PUBLISH, [
             (part.stream, (part.expected or "", part.marker, part.lanes, pack, part.keep_seconds, _mode(part), part.outbox))
             for part, pack in zip(parts, packs, strict=True)
@@ -142,11 +143,11 @@ class RelayedTransport:
         return found
 
     def _ask_limit(self) -> int:
-        """How many bytes the server takes at once; of a cluster, every node. One that does not say is taken to have the default."""
+        """Return the lowest proto-max-bulk-len that any node reports, or the Redis default if none does."""
         limits: list[str] = []
         for server in self._servers.nodes().values():
-            for _ in range(2):  # the first connection may be the one that was ended since too much came by it
-                with suppress(TransportUnavailable):  # whoever sends something there is told
+            for _ in range(2):  # an oversized request may have closed the first connection
+                with suppress(TransportUnavailable):  # the next command to this node reports the error
                     limits += named(asked(server, b"CONFIG", b"GET", "proto-max-bulk-len")).values()
                     break
         return min(map(int, limits), default=_TAKEN_BYTES)
@@ -178,17 +179,17 @@ class RelayedTransport:
             )
         if not waits or not streams:
             return
-        # A server waits for what the connection wrote last, and for nothing on a new one: so it writes, in the order of all
-        # other writes.
+        # WAIT and WAITAOF cover only writes up to the connection's last one, so nothing on a new connection. A dummy
+        # write extends them to all earlier writes.
         writes = [(stream, (b"HSET", f"{self._key(stream)}:relay", "waited", "1")) for stream in streams]
         replies = self._pipeline(writes, waits)
         written = replies[: len(streams)]
-        # One that takes no writes now takes no publishing either, and that error says more.
+        # A server that rejects writes also rejects publishing, which gives a more useful error.
         if not all(isinstance(reply, TransportError) for reply in written):
             self._see_safe(waits, replies[len(streams) :])
 
     def _opened(self, streams: Sequence[str], replies: Sequence[Any]) -> dict[str, TransportError]:
-        """What `open` returns, by the reply of each stream."""
+        """Convert the per-stream replies to the result of `open`."""
         unusable: dict[str, TransportError] = {}
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportUnavailable):
@@ -199,13 +200,9 @@ class RelayedTransport:
         return unusable
 
     def _check_version(self) -> None:
-        """Refuse a server that lacks what our scripts need, before they fail in the middle of their work.
-
-        Raises:
-            SettingsError: it is too old.
-        """
+        """Raise `SettingsError` if the server is too old, before a script can fail partway through."""
         for server in self._servers.nodes().values():
-            with suppress(TransportUnavailable):  # of a cluster: the others say as much
+            with suppress(TransportUnavailable):  # in a cluster, try the next node
                 told = fields_of_info(asked(server, b"INFO", b"server") or b"")
                 if "redis_version" in told and is_too_old(told["redis_version"]):
                     raise SettingsError(
@@ -214,7 +211,7 @@ class RelayedTransport:
                 return
 
     def _see_safe(self, waits: list[Command], replies: Sequence[Any]) -> None:
-        """See that the replies to `waits`, of every server, say what was asked for."""
+        """Raise `NotYetSafe` unless every server's replies to `waits` confirm the required durability."""
         for (name, *wanted, _timeout), reply in zip(waits * (len(replies) // max(1, len(waits))), replies, strict=True):
             if isinstance(reply, TransportError):
                 found = f"{name.decode()} is refused: {reply}"
@@ -237,12 +234,12 @@ class RelayedTransport:
         return [_marker(reply) for reply in self._script(self._PUBLISH, calls)]
 
     def memory_share(self) -> float | None:
-        """On a cluster, of the fullest node that answers; its others are full before long, where lanes are spread evenly."""
+        """In a cluster, report the fullest reachable node. With evenly spread lanes, the others are close to it."""
         shares, failures = [], []
         for server in self._servers.nodes().values():
             try:
                 info = fields_of_info(answer(server, "", (b"INFO", "memory")))
-            except StreamUnusable:  # not allowed to look
+            except StreamUnusable:  # permission denied
                 continue
             except TransportUnavailable as error:
                 failures.append(error)
@@ -267,13 +264,12 @@ class RelayedTransport:
         replayed = _REPLAYED.fullmatch(found[4] or b"")
         return StreamInfo(lanes, keep, oldest, stays, (int(replayed[1]), int(replayed[2])) if replayed else None)
 
-    # --- plumbing ---
+    # --- internals ---
 
     def _script(
         self, script: Script, calls: Sequence[tuple[str, tuple[Any, ...]]], then: Sequence[Command] = ()
     ) -> list[Any]:
-        """Run a script for each stream or queue, and `then` some commands, in one round trip; where a server does not have the script
-        (yet, or any more), once more with its text."""
+        """Run a script per stream or queue, followed by `then`, in one round trip. On NOSCRIPT, retry with EVAL."""
         commands = [
             (stream, (b"EVALSHA", script.sha, 2, self._key(stream), f"{self._key(stream)}:relay", *map(_argument, args)))
             for stream, args in calls
@@ -293,18 +289,17 @@ class RelayedTransport:
         return f"{self._prefix}{{{stream}}}"
 
     def _command(self, stream: str, *command: Any) -> Any:
-        """One command about a stream."""
+        """Run one command on the stream's server."""
         return answer(self._servers, self._key(stream), command)
 
     def _pipeline(self, commands: Sequence[tuple[str, Command]], then: Sequence[Command] = ()) -> list[Any]:
-        """Commands about streams in one round trip; an error of one is its reply and does not stop the others. `then`: see
-        `Servers.run`."""
+        """Run commands in one round trip, returning errors as replies. See `Servers.run`."""
         calls = [(self._key(stream), command) for stream, command in commands]
         return self._servers.run(calls, then) if calls else []
 
 
 class _Prepared(list[Run]):
-    """Runs with their form for the script."""
+    """Runs with their cached serialization."""
 
     def __init__(self, runs: Sequence[Run], packed: bytes) -> None:
         super().__init__(runs)
@@ -318,7 +313,7 @@ def _too_large(part: Part, size_bytes: int, limit: int) -> TooLarge:
     ids = (event_id for run in part.runs for event_id in run.columns[list(run.names).index("id")])
     sizes = [len(data) for run in part.runs for data in run.columns[0]]
     largest, event_id = max(zip(sizes, ids, strict=True))
-    beside = (size_bytes - sum(sizes)) / len(sizes)  # of each event: its other fields
+    beside = (size_bytes - sum(sizes)) / len(sizes)  # average non-payload bytes per event
     alone = (
         f", or delete event {event_id}, which has {largest} of them, from the outbox"
         if largest + beside > limit
@@ -334,12 +329,12 @@ def _marker(reply: Any) -> Marker | TransportError | None:
 
 
 def longest(wait: Wait | None) -> float:
-    """For how many seconds a reply may have to be waited for."""
+    """Return the maximum total duration of the durability waits, in seconds."""
     return sum(wait.timeout_seconds for _ in _waits(wait)) if wait else 0.0
 
 
 def _waits(wait: Wait) -> list[Command]:
-    """The commands that wait for what this connection has written; each takes `timeout_seconds` at most."""
+    """Build the commands that wait for this connection's writes. Each blocks for at most `timeout_seconds`."""
     milliseconds = max(1, round(wait.timeout_seconds * 1000))
     found: list[Command] = []
     if wait.replicas and wait.aof != "all":
@@ -350,8 +345,7 @@ def _waits(wait: Wait) -> list[Command]:
 
 
 def packed(runs: Sequence[Run]) -> bytes:
-    """Runs as the script takes them: Redis reads no binary type, so that payloads go as msgpack strings, whatever is in
-    them."""
+    """Serialize runs for the script. Redis cannot decode msgpack's binary type, so all payloads are strings."""
     if isinstance(runs, _Prepared):
         return runs.packed
     return _pack([(run.names, _strings(run.columns[0]), *run.columns[1:]) for run in runs])
@@ -360,7 +354,7 @@ def packed(runs: Sequence[Run]) -> bytes:
 def _strings(payloads: Sequence[bytes]) -> Sequence[str | msgspec.Raw]:
     try:
         return list(map(bytes.decode, payloads))
-    except UnicodeDecodeError:  # by hand, with four bytes of length
+    except UnicodeDecodeError:  # encode as str32 directly, with a four-byte length
         return [msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data)) for data in payloads]
 
 
@@ -369,13 +363,13 @@ def _mode(part: Part) -> str:
 
 
 def is_too_old(version: str) -> bool:
-    """Whether Redis of this version is older than 7.0; Valkey never was."""
+    """Return whether the version is below Redis 7.0. No Valkey version is."""
     major = version.partition(".")[0]
     return major.isdigit() and int(major) < 7
 
 
 def asked(server: Server, *command: Any) -> Any:
-    """The answer; None if the server does not know the command or refuses it to our user."""
+    """Return the reply, or None if the command is unsupported or denied."""
     try:
         return answer(server, "", command)
     except StreamUnusable:
@@ -383,20 +377,22 @@ def asked(server: Server, *command: Any) -> Any:
 
 
 def fields_of_info(reply: bytes) -> dict[str, str]:
-    """The fields of INFO; there are paths among them, in any encoding."""
+    """Parse an INFO reply, which can contain paths in any encoding."""
     pairs = (line.partition(":") for line in reply.decode(errors="replace").splitlines() if not line.startswith("#"))
     return {name: value for name, colon, value in pairs if colon}
 
 
 def named(reply: Any) -> dict[str, Any]:
-    """A reply of names and values as a dictionary, in both protocols; empty for none."""
+    """Convert a RESP2 or RESP3 name/value reply to a dictionary, empty for None."""
     pairs = reply.items() if isinstance(reply, dict) else zip((reply or ())[::2], (reply or ())[1::2], strict=True)
     return {name.decode(): value.decode() if isinstance(value, bytes) else value for name, value in pairs}
 
 
 def settle(replies: Iterable[Any]) -> None:
-    """See to the errors of commands on pending lists: where the group or the stream is gone, so is the list; where a node is
-    away, what was to be forgotten is claimed and recognised later."""
+    """Raise errors from pending-list commands, except harmless ones.
+
+    A lost group or stream has no pending list. Entries on an unavailable node are later claimed and deduplicated.
+    """
     for reply in replies:
         if isinstance(reply, TransportError) and not isinstance(reply, GroupLost | StreamUnusable):
             raise reply

@@ -1,4 +1,4 @@
-"""Queues and streams behind one transport: which of the two carries something is told by its name (`is_queue`)."""
+"""A transport that dispatches to queues or streams by name (`is_queue`)."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from outbox.transport.stream import StreamTransport
 
 
 class Router:
-    """Carries queues by `lists`, all else by `streams`.
+    """Routes queues to `lists` and everything else to `streams`.
 
     Args:
-        streams: as `StreamTransport`.
-        lists: as `ListTransport`; of the same servers.
+        streams: The stream transport.
+        lists: The queue transport, on the same servers.
     """
 
     def __init__(self, streams: StreamTransport, lists: ListTransport) -> None:
@@ -50,10 +50,10 @@ class Router:
         wait: Wait | None = None,
         claim_seconds: float = 60.0,
     ) -> Router:
-        """Both with the same connections; see `StreamTransport.from_url` and `ListTransport`.
+        """Create both transports with shared connections. See `StreamTransport.from_url` and `ListTransport`.
 
         Raises:
-            ValueError: the address is malformed.
+            ValueError: The URL is malformed.
         """
         servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + longest(wait))
         return cls(
@@ -61,11 +61,11 @@ class Router:
         )
 
     def of(self, stream: str) -> Transport:
-        """The one that carries it."""
+        """Return the transport for a stream or queue."""
         return self.lists if is_queue(stream) else self.streams
 
     def _split(self, streams: Sequence[str]) -> list[tuple[Transport, list[str]]]:
-        """Those of each, if there are any."""
+        """Group streams by transport, omitting empty groups."""
         parts: list[tuple[Transport, list[str]]] = [
             (self.streams, [stream for stream in streams if not is_queue(stream)]),
             (self.lists, [stream for stream in streams if is_queue(stream)]),
@@ -73,7 +73,7 @@ class Router:
         return [(transport, some) for transport, some in parts if some]
 
     def _only(self, streams: Sequence[str]) -> Transport:
-        """The one that carries all of a consumer."""
+        """Return the single transport for all of a consumer's streams."""
         parts = self._split(streams) or [(self.streams, [])]
         if len(parts) > 1:
             raise SettingsError("a consumer reads topics or queues, not both")
@@ -99,7 +99,7 @@ class Router:
             numbers = [number for number, part in enumerate(parts) if part.stream in names]
             try:
                 found = transport.publish([parts[number] for number in numbers])
-            except NotYetSafe as error:  # the others are to be where the relay takes them for
+            except NotYetSafe as error:  # continue: the relay assumes that all parts were published
                 unsafe = error
                 continue
             answers |= zip(numbers, found, strict=True)
@@ -108,13 +108,13 @@ class Router:
         return [answers[number] for number in range(len(parts))]
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
-        return self.streams.owners(streams)  # queues have it at the same place
+        return self.streams.owners(streams)  # queues use the same metadata field
 
     def own(self, streams: Sequence[str], outbox: str) -> None:
         self.streams.own(streams, outbox)
 
     def confirm(self, streams: Sequence[str]) -> None:
-        self.streams.confirm(streams)  # of queues, too: what is waited for is all that the server was given
+        self.streams.confirm(streams)  # covers all writes to the server, including queues
 
     def inspect(
         self, stream: str, *, groups: Sequence[str] = (), keep_seconds: float | None = None, needed: int | None = None
@@ -122,7 +122,7 @@ class Router:
         return self.of(stream).inspect(stream, groups=groups, keep_seconds=keep_seconds, needed=needed)
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
-        """`inspect` for many streams and queues in two round trips; nothing is trimmed."""
+        """Inspect several streams and queues in two round trips, without trimming."""
         queues = [stream for stream in streams if is_queue(stream)]
         return self.streams.look([s for s in streams if not is_queue(s)]) | self.lists.look(queues)
 
@@ -184,7 +184,7 @@ class Router:
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         return self._only(_streams(deliveries)).inherit(group, consumer, late, deliveries)
 
-    # --- for the doctor ---
+    # --- diagnostics --- --
 
     def nodes(self) -> list[str]:
         return self.streams.nodes()
@@ -204,7 +204,7 @@ class Router:
         return self.streams.has_group(group, stream)
 
     def close(self) -> None:
-        self.streams.close()  # hands back what it has, by the connections of both
+        self.streams.close()  # first, because it releases deliveries over the shared connections
         self.lists.close()
 
 

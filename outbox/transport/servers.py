@@ -1,7 +1,7 @@
-"""Servers as the transport talks to them, and what their errors mean. `Server` is one; `outbox.transport.cluster` has many.
+"""Redis server access and error translation. See `outbox.transport.cluster` for clusters.
 
-A call is a command and the key that it is about; its name goes as bytes, so that redis-py has no parser of its own for it and
-the reply is what the server sent, alike in every version of the client. An error is the reply of its call, and one of ours.
+A call is a routing key and a command. Command names are sent as bytes to bypass redis-py's reply parsers, so replies
+are the same in every client version. A failed call returns a `TransportError` as its reply.
 """
 
 from __future__ import annotations
@@ -23,44 +23,44 @@ from outbox.redaction import redact
 
 Command = tuple[Any, ...]
 Call = tuple[str, Command]
-#: How long to wait for the answer to SUBSCRIBE: by so much a read may take longer than it was to block, where the connection is dead.
+#: SUBSCRIBE timeout. On a dead connection, a read can exceed its blocking time by this much.
 _SUBSCRIBED_SECONDS = 1.0
-#: The command that reads these keys: one, or several where one server has them all.
+#: Builds the read command for one key, or for several keys on the same server.
 Reading = Callable[[Sequence[str]], Command]
 
 
 class Servers(Protocol):
-    """One server, or those of a cluster."""
+    """A standalone server or a cluster."""
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
-        """Several calls in one round trip (one to each server that they concern); an error of one does not stop the others.
+        """Run calls in one round trip per server. A failed call does not stop the others.
 
-        `then`: what each of these servers gets after its calls, on the same connection. The replies are behind those of the
-        calls, server by server; of one that is away there are none.
+        Each server involved runs `then` after its calls, on the same connection. Those replies follow the calls'
+        replies, grouped by server. Unavailable servers contribute none.
 
         Raises:
-            TransportUnavailable: nothing can be reached or can work.
+            TransportUnavailable: No server is available.
         """
 
     def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
-        """Replies to a command that waits at the server, about all of the keys; those of streams that have something.
+        """Run a blocking read on all keys, and return the replies of the streams that have entries.
 
         Raises:
-            TransportError: an error in place of the first reply.
+            TransportError: A read failed before any reply arrived.
         """
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
-        """Replies, by reader, that came and that `read` has not handed out; nothing is read after it."""
+        """Return, per reader, the replies that `read` has not yet returned. Do not call `read` afterwards."""
 
     def nodes(self) -> Mapping[str, Server]:
-        """The servers that take writes, by name; one server alone has none."""
+        """Return the primaries by name. A standalone server has an empty name."""
 
     def close(self) -> None:
         """Close the connections."""
 
 
 class Server:
-    """One server, by any redis-py client of it."""
+    """A single server, accessed through any redis-py client."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._client = client
@@ -72,7 +72,7 @@ class Server:
                 for command in (*(command for _, command in calls), *then):
                     add(*command, **{NEVER_DECODE: True})
                 replies = pipeline.execute(raise_on_error=False)
-        except RedisError as error:  # of the connection, whatever its code: nothing was sent to any stream
+        except RedisError as error:  # connection-level whatever its code, so not specific to a stream
             found = translated(error)
             raise TransportUnavailable(str(found), found.code) from error
         return [translated(reply) if isinstance(reply, RedisError) else reply for reply in replies]
@@ -87,7 +87,7 @@ class Server:
         return {"": self}
 
     def channels(self) -> PubSub:
-        """redis-py's own way to hear what is said on channels."""
+        """Return a redis-py pub/sub client."""
         return self._client.pubsub()  # type: ignore[no-any-return,no-untyped-call]  # redis-py has no types for it
 
     def close(self) -> None:
@@ -95,7 +95,7 @@ class Server:
 
 
 class Listener:
-    """Waits for something to be said on channels, on a connection of its own. In a cluster every node hears everything."""
+    """Waits for pub/sub messages on a dedicated connection. In a cluster, every node receives all messages."""
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
@@ -103,10 +103,10 @@ class Listener:
         self._heard: PubSub | None = None
 
     def hear(self, channels: Sequence[str]) -> bool:
-        """Listen to these; whether that has just begun, so that something may have been said before.
+        """Subscribe to channels. Return whether the subscription is new and may have missed messages.
 
         Raises:
-            TransportError: it cannot be done.
+            TransportError: Subscribing failed.
         """
         if self._channels == frozenset(channels):
             return False
@@ -124,10 +124,10 @@ class Listener:
         return True
 
     def wait(self, seconds: float) -> bool:
-        """Whether something was said in this time, or since it was asked last.
+        """Return whether a message was already buffered or arrives within `seconds`.
 
         Raises:
-            TransportError: nothing can be heard.
+            TransportError: The listener is not connected.
         """
         with self._translated():
             if self._heard is None:
@@ -135,11 +135,11 @@ class Listener:
             return self._heard.get_message(timeout=seconds) is not None
 
     def hear_nothing(self) -> None:
-        """Until the next `hear`."""
+        """Unsubscribe until the next `hear`."""
         self._channels = frozenset()
         if self._heard is not None:
             with suppress(TransportError), self._translated():
-                self._heard.unsubscribe()  # type: ignore[no-untyped-call]  # of redis-py
+                self._heard.unsubscribe()  # type: ignore[no-untyped-call]  # untyped in redis-py
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
@@ -162,20 +162,16 @@ class Listener:
 
 
 def answer(server: Server | Servers, key: str, command: Command) -> Any:
-    """The reply to one command.
-
-    Raises:
-        TransportError: it is an error.
-    """
+    """Run one command and return its reply. An error reply raises `TransportError`."""
     (reply,) = server.run([(key, command)])
     if isinstance(reply, TransportError):
         raise reply
     return reply
 
 
-#: Codes that say something about one stream, not about the server.
+#: Error codes that affect one stream, not the whole server.
 _STREAM_CODES = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR"})
-#: Codes that its caller knows what to do about.
+#: Error codes that the caller handles.
 _OTHER_CODES = frozenset({"BUSYGROUP", "NOSCRIPT"})
 #: redis-py drops the code from the text of the errors that it has classes for.
 _CODES = {
@@ -194,9 +190,10 @@ _CODES = {
 
 
 def translated(error: RedisError) -> TransportError:
-    """Our error for redis-py's, by the class or the code that the server's reply starts with; its cause is redis-py's.
+    """Translate a redis-py error by class or error code, preserving it as the cause.
 
-    The text may quote a login that the server did not understand (``unknown command 'AUTH', with args beginning with: …``)."""
+    The message is redacted because it can quote credentials (``unknown command 'AUTH', with args beginning with: …``).
+    """
     text = redact(str(error))
     if isinstance(error, RedisConnectionError | RedisTimeoutError):
         return _caused(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)

@@ -1,10 +1,11 @@
-"""Redis and Valkey streams as a transport. All commands of this kind are here and in the scripts beside it.
+"""The transport on Redis and Valkey streams. All stream commands are in this module and its scripts.
 
 Invariants:
-* Entries are only ever added by publish.lua, together with the marker, and trimmed by inspect.lua.
-* What is pending at one consumer is changed for him only, or for his heir (hold.lua), or taken over when it was idle for long.
-* A group is made at 0, so that what was published before it is delivered to it.
-* See `outbox.transport.relayed`, too.
+
+* Only publish.lua adds entries, together with the marker, and only inspect.lua trims them.
+* A pending entry is changed only by its owner, by a dead owner's replacement (hold.lua), or by an idle-time claim.
+* Groups are created at ID 0, so they receive entries published earlier.
+* The invariants of `outbox.transport.relayed` also apply.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ from outbox.transport.servers import Command
 
 _INSPECT, _FORGET, _HOLD = Script.of("marker", "inspect"), Script.of("forget"), Script.of("hold")
 _FIND = Script.of("find")
-#: Places of keys in the probes, and a group that nobody has.
+#: Key placeholders for the probes, and a nonexistent group.
 _STREAM, _BESIDE, _NOBODY = "<stream>", "<stream>:relay", "outbox-doctor:nobody"
-#: What each side sends to the server (the relay by its scripts too), so that it has no effect: the group is not there, the
-#: id is none that can be added or found, the number of arguments or their type is refused.
+#: Permission probes for each role's commands, including those in scripts. None has an effect: each is read-only or uses
+#: a nonexistent group, an impossible ID or invalid arguments.
 _PROBES: dict[str, list[Command]] = {
     "relay": [
         (b"INFO", "memory"), (b"EVAL", "return 0", 0), (b"EVALSHA", "0" * 40, 0), (b"TIME",),
@@ -58,7 +59,7 @@ _PROBES: dict[str, list[Command]] = {
         (b"XCLAIM", _STREAM, _NOBODY, "", 0, "0-0"), (b"XRANGE", _STREAM, "-", "-"), (b"HMGET", _BESIDE, "lanes"),
         (b"EVAL", "return 0", 0), (b"EVALSHA", "0" * 40, 0),
     ],
-    # Both sides of a queue, whose scripts send these; what adds to a list has no form without an effect.
+    # Used by the queue scripts of both roles. List pushes cannot be probed without side effects.
     "queue": [
         (b"EVAL", "return 0", 0), (b"EVALSHA", "0" * 40, 0), (b"TIME",), (b"DEL", _STREAM),
         (b"HMGET", _BESIDE, "batch"), (b"HGET", _BESIDE, "batch"), (b"HGETALL", _STREAM), (b"HKEYS", _STREAM),
@@ -70,29 +71,31 @@ _PROBES: dict[str, list[Command]] = {
         (b"ZRANGEBYSCORE", _STREAM, 0, 0), (b"ZREVRANGEBYSCORE", _STREAM, 0, 0), (b"ZPOPMIN", _STREAM),
     ],
 }  # fmt: skip
-#: Of these, what reads and writes the keys: whoever may do that with one stream, and every command with another, may do all with both.
+#: Probes for key access. Once all commands are verified on one stream, these suffice for the other streams.
 _READ_AND_WRITE = (b"XRANGE", b"XADD", b"XACK", b"HMGET", b"HSET", b"LLEN", b"ZADD")
-#: What both sides send to a cluster besides.
+#: Additional commands that both roles need in a cluster.
 _CLUSTER_PROBES: list[Command] = [(b"CLUSTER", b"SLOTS"), (b"CLUSTER", b"INFO"), (b"ASKING",)]
-#: Hand-back: so long idle that anyone's claim finds it at once.
+#: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
-#: Entries that are read at once where their payloads do not matter.
+#: Page size for scans that ignore payloads.
 _PAGE = 100
-#: Entries that one call of find.lua looks at, during which Redis serves nobody else: one or two milliseconds.
+#: Entries scanned per find.lua call, which blocks Redis for 1 to 2 ms.
 _LOOKED_AT = 1000
-#: By how much Redis' clock may be behind PostgreSQL's, so that an event is found at once.
+#: Maximum lag of the Redis clock behind PostgreSQL's for `find` to succeed on its first pass.
 _AHEAD_MS = 2000
 
 
 class StreamTransport(RelayedTransport):
-    """Streams on Redis 7.0 or newer, or Valkey; on one server, or on a cluster. A connection must wait longer for a reply than the
-    longest block of `read`."""
+    """Streams on Redis 7.0 or newer, or Valkey, standalone or clustered.
+
+    The socket timeout must exceed the longest blocking `read`.
+    """
 
     _PUBLISH = Script.of("marker", "publish")
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():
-            with suppress(TransportError):  # others claim them later
+            with suppress(TransportError):  # other workers claim them later
                 self.hand_back(group, consumer, self._read_deliveries(replies))
         super().close()
 
@@ -107,7 +110,7 @@ class StreamTransport(RelayedTransport):
         return _stream_state(*reply)
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
-        """`inspect` for many streams in one round trip; nothing is trimmed."""
+        """Inspect several streams in one round trip, without trimming."""
         replies = self._script(_INSPECT, [(stream, ("",)) for stream in streams])
         return {
             stream: reply if isinstance(reply, TransportError) else _stream_state(*reply)
@@ -124,7 +127,7 @@ class StreamTransport(RelayedTransport):
                 number = batch_number(entry.fields.get(b"batch", b"").decode(errors="replace"))
                 if number is not None and number <= batch:
                     return ids
-                with suppress(KeyError, ValueError):  # not of ours
+                with suppress(KeyError, ValueError):  # written externally
                     ids.append(uuid.UUID(entry.fields[b"id"].decode()))
                 end = f"({entry.receipt}"
             if not page:
@@ -139,7 +142,7 @@ class StreamTransport(RelayedTransport):
 
     def drop_group(self, group: str, stream: str) -> bool:
         (reply,) = self._pipeline([(stream, (b"XGROUP", b"DESTROY", self._key(stream), group))])
-        if isinstance(reply, TransportError) and reply.code not in ("ERR", "WRONGTYPE"):  # else there is no such stream
+        if isinstance(reply, TransportError) and reply.code not in ("ERR", "WRONGTYPE"):  # both mean no such stream
             raise reply
         return bool(reply == 1)
 
@@ -154,8 +157,7 @@ class StreamTransport(RelayedTransport):
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
-        """On a cluster, what comes from one stream while that of another is handed out waits for the next call, or for
-        `close`, which hands it back."""
+        """In a cluster, entries that arrive late are buffered for the next call, or released by `close`."""
         block = (b"BLOCK", max(1, round(block_seconds * 1000))) if block_seconds > 0 else ()
 
         def command(keys: Sequence[str]) -> Command:
@@ -174,10 +176,10 @@ class StreamTransport(RelayedTransport):
         return found
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        """Streams keep no jobs."""
+        """Do nothing: streams do not store job outcomes."""
 
     def reclaim_when_due(self) -> None:
-        """What workers of streams leave, their consumer takes over."""
+        """Do nothing: each consumer recovers its abandoned entries with `claim`."""
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         commands = [
@@ -195,7 +197,7 @@ class StreamTransport(RelayedTransport):
         if not pending:
             return Claim([], [], None)
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
-        # The idle time is asked for again: of two consumers that saw the same list, the second gets nothing.
+        # XCLAIM rechecks the idle time, so only the first of two competing consumers gets an entry.
         entries = self._command(stream, b"XCLAIM", key, group, consumer, idle_ms, *counts)
         deliveries = _deliveries(stream, (entry for entry in entries if entry and entry[1] is not None))
         deliveries = [Delivery(d.stream, d.receipt, d.fields, counts[d.receipt] + 1) for d in deliveries]
@@ -205,7 +207,7 @@ class StreamTransport(RelayedTransport):
         return Claim(deliveries, missing, last if len(pending) == count else None)
 
     def _gone(self, stream: str, receipts: Sequence[str]) -> list[str]:
-        """Those entries that are no longer in the stream (the others were claimed by somebody else just now)."""
+        """Return the receipts of deleted entries. The rest were just claimed by another worker."""
         replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in receipts])
         return [receipt for receipt, reply in zip(receipts, replies, strict=True) if reply == []]
 
@@ -221,7 +223,7 @@ class StreamTransport(RelayedTransport):
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
         if not counts:
             return []
-        # What one consumer read stands close together, mostly; what does not is asked for one by one.
+        # A consumer's entries are usually close together. Fetch one range, then the rest individually.
         first, last, most = next(iter(counts)), next(reversed(counts)), 3 * len(counts)
         near = self._command(stream, b"XRANGE", self._key(stream), first, last, b"COUNT", most)
         entries = {entry[0].decode(): entry for entry in near if entry[0].decode() in counts}
@@ -245,7 +247,7 @@ class StreamTransport(RelayedTransport):
     def _hold(
         self, group: str, consumer: str, counts: Sequence[tuple[Delivery, int | str]], idle_ms: int, late: str = ""
     ) -> dict[str, set[str] | None]:
-        """By stream, which of these are ours (or `late`'s), so that it was done to them; None: the stream cannot be used now."""
+        """Update the deliveries that `late` or `consumer` owns. Return receipts per stream, None if unusable."""
         calls: dict[str, list[Any]] = {}
         for delivery, count in counts:
             calls.setdefault(delivery.stream, [group, consumer, late or consumer, idle_ms]).extend(
@@ -260,16 +262,17 @@ class StreamTransport(RelayedTransport):
             ours[stream] = None if away else set() if failed else {receipt.decode() for receipt in reply}
         return ours
 
-    # --- for a person who asks where an event is ---
+    # --- event tracing --- -------------------------
 
     def find(
         self, stream: str, event_id: uuid.UUID, batch: int, since: datetime, limit_seconds: float = 2.0
     ) -> tuple[str | None, bool]:
-        """The entry of an event that a batch brought, and whether all was looked at where it can be; looked for from `since` on,
-        when the batch was sealed, then from the beginning (clocks differ).
+        """Return the event's entry ID, if found, and whether the search finished in time.
+
+        The search starts at `since`, the batch's seal time, then repeats from the beginning in case of clock skew.
 
         Raises:
-            StreamUnusable: the stream cannot be used.
+            StreamUnusable: The stream cannot be used.
         """
         deadline = time.monotonic() + limit_seconds
         for start in (f"{max(0, round(since.timestamp() * 1000) - _AHEAD_MS)}", "0"):
@@ -285,10 +288,10 @@ class StreamTransport(RelayedTransport):
         return None, True
 
     def standings(self, stream: str, receipt: str) -> list[Standing]:
-        """How every group of the stream stands to an entry.
+        """Return every group's delivery state for an entry.
 
         Raises:
-            StreamUnusable: the stream cannot be used.
+            StreamUnusable: The stream cannot be used.
         """
         groups = self._command(stream, b"XINFO", b"GROUPS", self._key(stream))
         known = [
@@ -309,21 +312,21 @@ class StreamTransport(RelayedTransport):
                 found.append(Standing(name, _order(group[b"last-delivered-id"].decode()) >= _order(receipt)))
         return found
 
-    # --- for the doctor ---
+    # --- diagnostics --- --
 
     def nodes(self) -> list[str]:
-        """The servers that take writes, for `facts`: one without a name, or those of a cluster.
+        """Return the names of the primaries, for `facts`. A standalone server has an empty name.
 
         Raises:
-            TransportUnavailable: no node of the cluster answers.
+            TransportUnavailable: No cluster node responds.
         """
         return list(self._servers.nodes())
 
     def facts(self, node: str = "") -> ServerFacts:
-        """What a server says about itself; what it refuses to say is left out.
+        """Return a server's diagnostics, omitting those that it denies.
 
         Raises:
-            TransportUnavailable: it cannot be reached or cannot work.
+            TransportUnavailable: The server is unavailable.
         """
         server = self._servers.nodes()[node]
         hello = named(asked(server, b"HELLO"))
@@ -343,21 +346,21 @@ class StreamTransport(RelayedTransport):
         )  # fmt: skip
 
     def refused(self, stream: str, side: Literal["relay", "consumer"]) -> list[str]:
-        """Commands of the relay or of a consumer that our user may not run on the stream or its marker.
+        """Return the commands of `side` that the current user may not run on the stream or its marker.
 
-        Each is really sent, with arguments that cannot have an effect: rights are looked at before them.
+        Each command is sent with arguments that have no effect; Redis checks permissions first.
 
         Raises:
-            TransportUnavailable: the server cannot be reached or cannot work.
+            TransportUnavailable: The server is unavailable.
         """
         probes = [*(_CLUSTER_PROBES if isinstance(self._servers, Cluster) else ()), *_probes(stream, side)]
         return [_name_of(probe) for _, probe in self._refused([(stream, probe) for probe in probes])]
 
     def closed(self, streams: Sequence[str], side: Literal["relay", "consumer"]) -> list[str]:
-        """Those of many streams that our user may not read or write, or their markers; in one round trip.
+        """Return the streams whose entries or markers the current user may not read or write, in one round trip.
 
         Raises:
-            TransportUnavailable: the server cannot be reached or cannot work.
+            TransportUnavailable: The server is unavailable.
         """
         probes = [
             (stream, probe) for stream in streams for probe in _probes(stream, side) if probe[0] in _READ_AND_WRITE
@@ -376,7 +379,7 @@ class StreamTransport(RelayedTransport):
         ]
 
     def has_group(self, group: str, stream: str) -> bool:
-        """Whether the stream is there and has the group."""
+        """Return whether the stream exists and has the group."""
         try:
             self._command(stream, b"XPENDING", self._key(stream), group)
         except GroupLost:
@@ -390,7 +393,7 @@ def _stream_state(length: int, missing: int, trimmed: int, text: bytes, groups: 
 
 
 def _order(receipt: str) -> tuple[int, int]:
-    """By which entries are ordered."""
+    """Return the sort key of an entry ID."""
     milliseconds, _, number = receipt.partition("-")
     return int(milliseconds), int(number)
 
@@ -413,7 +416,7 @@ def _group_state(
 
 
 def _readable(name: bytes) -> str:
-    """The name of a group or consumer; ours are always readable, strangers' may be anything."""
+    """Decode a group or consumer name. External clients may use arbitrary bytes."""
     return name.decode(errors="backslashreplace")
 
 
@@ -422,12 +425,12 @@ def _probes(stream: str, side: Literal["relay", "consumer"]) -> list[Command]:
 
 
 def _name_of(probe: Command) -> str:
-    """The command and its subcommand: what a probe has as bytes."""
+    """Return a probe's command and subcommand, which are its bytes elements."""
     return " ".join(part.decode() for part in probe if isinstance(part, bytes) and part != b"GROUP")
 
 
 def _deliveries(stream: str, entries: Iterable[Any]) -> list[Delivery]:
-    """Entries of a reply: id and flat list of names and values. The last of a repeated name counts."""
+    """Convert (ID, flat field list) entries to deliveries. The last value of a repeated field wins."""
     return [
         Delivery(stream, receipt.decode(), dict(zip(pairs := iter(fields), pairs, strict=True)))
         for receipt, fields in entries
