@@ -1,4 +1,4 @@
-"""Transactional outbox: record events in the transaction of your business data; a relay publishes them to Redis."""
+"""Transactional outbox: record events in your business transaction, and a relay publishes them to Redis."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """The writer is loaded by who records: it brings SQLAlchemy, which a relay does without, and so starts sooner."""
+    """Import the writer lazily, so that the relay starts without loading SQLAlchemy."""
     if name in ("Writer", "record", "record_async"):
         from outbox import writer
 

@@ -1,4 +1,4 @@
-"""``python -m outbox`` is the command ``outbox``."""
+"""Entry point for ``python -m outbox``."""
 
 from outbox.cli import main
 

@@ -1,4 +1,4 @@
-"""Addresses of Redis and Valkey: one server, the nodes of a cluster, or the sentinels that watch a service."""
+"""Redis and Valkey connection URLs for a single server, a cluster or Sentinel."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ Host = tuple[str, int]
 
 _SEVERAL: Final = re.compile(r"(rediss?)\+(cluster|sentinel)://([^/?#]*)([^?#]*)(\?[^#]*)?")
 _PORTS: Final = {"cluster": 6379, "sentinel": 26379}
-#: What the address may say about the connection to sentinels, where that is not as to the servers.
+#: URL options that apply only to sentinel connections.
 _TO_SENTINELS: Final = ("sentinel_username", "sentinel_password")
 
 
 @dataclass(frozen=True, slots=True)
 class RedisAddress:
-    """An address in its parts.
+    """A parsed connection URL.
 
     Attributes:
-        hosts: some nodes of the cluster, or the sentinels; empty for one server.
-        service: the name under which sentinels know the servers.
-        options: of every connection, as redis-py takes them (for one server, where it is among them).
-        sentinel_options: the same for connections to sentinels.
+        hosts: Cluster seed nodes or sentinels. Empty for a single server.
+        service: The Sentinel service name.
+        options: redis-py connection options. For a single server, they include its location.
+        sentinel_options: Connection options for the sentinels.
     """
 
     kind: Literal["server", "cluster", "sentinel"]
@@ -34,26 +34,26 @@ class RedisAddress:
     sentinel_options: dict[str, Any] | None = None
 
     @classmethod
-    @lru_cache(maxsize=8)  # redis-py takes milliseconds for what `_checked` asks, and processes are replaced in a hurry
+    @lru_cache(maxsize=8)  # `_checked` takes milliseconds, and worker restarts must be fast
     def parse(cls, url: str) -> RedisAddress:
-        """The address that a URL with ``redis``, not ``valkey``, means. Not to be changed.
+        """Parse a URL with a ``redis`` (not ``valkey``) scheme. The result is cached and must not be mutated.
 
         Raises:
-            ValueError: it is malformed. Says what is wrong, and nothing of the address, which may hold a password.
+            ValueError: The URL is malformed. The message omits the URL, which may contain a password.
         """
         from redis.connection import parse_url
 
         found = _SEVERAL.fullmatch(url)
         scheme, kind, authority, path, query = found.groups(default="") if found else ("", "", "", "", "")
         credentials, at, hosts = authority.rpartition("@")
-        if "@" in credentials or "," in credentials:  # one login for all, with %40 and %2C in it
+        if "@" in credentials or "," in credentials:  # all hosts share one login; escape these as %40 and %2C
             raise ValueError(_FORMS)
         try:
             one = f"{scheme}://{credentials}{at}host{query}" if found else url
             options = parse_url(one)  # type: ignore[no-untyped-call]  # redis-py has no types for it
         except ValueError:
             raise ValueError(_FORMS) from None
-        if url.startswith("rediss"):  # TLS; before version 6 redis-py takes any host's certificate, if not told
+        if url.startswith("rediss"):  # redis-py before version 6 does not verify TLS host names by default
             options.setdefault("ssl_check_hostname", options.get("ssl_cert_reqs") != "none")
         if not found:
             return cls("server", options)._checked()
@@ -71,14 +71,14 @@ class RedisAddress:
         return cls("sentinel", options, members, unquote(named[1]), login | tls)._checked()
 
     def _checked(self) -> RedisAddress:
-        """See that redis-py takes the options, which it otherwise says only at the first connection."""
+        """Validate the options now, because redis-py only does so on the first connection."""
         from redis.connection import ConnectionPool
 
         for options in (self.options, self.sentinel_options or {}):
             try:
                 pool = ConnectionPool(**options)
                 pool.connection_class(**pool.connection_kwargs)
-            except Exception:  # of many classes, by version
+            except Exception:  # the class depends on the redis-py version
                 raise ValueError("has an option that redis-py does not take, or a value that is none of it") from None
         return self
 

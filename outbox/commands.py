@@ -1,4 +1,4 @@
-"""What the commands of both sides have in common: options, signals, questions, progress, errors and exit codes."""
+"""Code shared by both CLIs: options, signals, prompts, progress, errors and exit codes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from outbox.metrics import Metrics
 
 _log = logging.getLogger("outbox")
-#: Between two lines of progress.
+#: Interval between progress lines.
 _LINE_SECONDS = 10.0
 _Step = TypeVar("_Step")
 
@@ -58,31 +58,30 @@ def _print_version(wanted: bool) -> None:
 
 
 Version = Annotated[
-    bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and end.")
+    bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")]
 Strict = Annotated[bool, typer.Option("--strict", help="Exit code 3 when there are warnings and no errors.")]
-Everything = Annotated[bool, typer.Option("--all", help="Also print what is in order.")]
-Prefix = Annotated[
-    str, typer.Option("--prefix", help="What the names of roles or users begin with: they are the whole server's.")
-]
+Everything = Annotated[bool, typer.Option("--all", help="Also print the checks that passed.")]
+Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for role or user names, which are server-wide.")]
 StrictStart = Annotated[
     bool,
     typer.Option(
         "--strict",
-        help="Do not start where `doctor` finds danger, instead of warning. See OUTBOX_STRICT and CONSUMER_STRICT.",
+        help="Refuse to start on a dangerous `doctor` finding instead of warning. See OUTBOX_STRICT and "
+        "CONSUMER_STRICT.",
     ),
 ]
 TransactionSeconds = Annotated[
-    float, typer.Option("--transaction-seconds", min=0, help="Warn of transactions that are open for longer.")
+    float, typer.Option("--transaction-seconds", min=0, help="Warn about transactions open longer than this.")
 ]
-Rate = Annotated[float, typer.Option("--rate", min=0, help="At most so many events a second; 0: as fast as it goes.")]
+Rate = Annotated[float, typer.Option("--rate", min=0, help="Maximum events per second; 0 for no limit.")]
 LogLevel = Annotated[str, typer.Option("--log-level", help="debug, info, warning or error.")]
 
 
 def metered(settings: Settings, consumer_schema: str | None = None) -> Metrics | None:
-    """What counts measurements for ``/metrics``; None: no port is set, or the extra `metrics` is not installed."""
+    """Return the observer for ``/metrics``, or None without an HTTP port or the `metrics` extra."""
     if settings.http_port is None or importlib.util.find_spec("prometheus_client") is None:
         return None
     from outbox.metrics import Metrics
@@ -91,24 +90,24 @@ def metered(settings: Settings, consumer_schema: str | None = None) -> Metrics |
 
 
 class WrongCommandLine(SettingsError):
-    """An argument or option that cannot be used, or lacks another: exit code 2, as for those that are unknown."""
+    """An argument or option is invalid or requires another. Exit code 2, as for unknown options."""
 
 
 def refuse_to_ask(would: bool) -> None:
-    """See that a command that prints JSON need not ask.
+    """Reject a command that would have to prompt while printing JSON.
 
     Raises:
-        WrongCommandLine: it would.
+        WrongCommandLine: `would` is true.
     """
     if would:
         raise WrongCommandLine("--json: asks nothing, so it wants --yes or --dry-run, where there is one")
 
 
 def confirmed(question: str) -> bool:
-    """Whether the person at the terminal says yes, who is told how to say it beforehand where there is none.
+    """Prompt for confirmation. Without a terminal, suggest ``--yes`` and return False.
 
     Raises:
-        typer.Abort: he says no.
+        typer.Abort: The user declined.
     """
     if sys.stdin.isatty():
         return typer.confirm(question, abort=True)
@@ -118,7 +117,7 @@ def confirmed(question: str) -> bool:
 
 @contextmanager
 def still_at_it(what: str) -> Iterator[None]:
-    """Say on standard error that the block goes on, where it takes longer than a moment."""
+    """Periodically print the elapsed time to standard error while the block runs."""
     begun, done = time.monotonic(), threading.Event()
 
     def tell() -> None:
@@ -139,11 +138,11 @@ def shown_steps(
     done: Callable[[_Step], int],
     where: Callable[[_Step], str] = lambda _: "",
 ) -> Iterator[_Step]:
-    """The steps, with a progress bar on a terminal, else a line every ten seconds, on standard error.
+    """Yield the steps with progress on standard error: a bar on a terminal, otherwise a line every ten seconds.
 
     Args:
-        done: how many of the total are behind a step.
-        where: what else the line says, such as where to go on from.
+        done: Returns the cumulative count completed after a step.
+        where: Returns a suffix for the line, such as the resume position.
     """
     if total and sys.stderr.isatty():
         before = 0
@@ -162,7 +161,7 @@ def shown_steps(
 
 
 def warn_of_unknown_variables(*read: type[Settings]) -> None:
-    """See `outbox.settings.unknown_variables`; where no logging is set up, the lines go to standard error all the same."""
+    """Warn about `outbox.settings.unknown_variables`, on standard error if logging is not configured."""
     for name, meant in unknown_variables(*read).items():
         _log.warning(
             "nothing reads the variable %s%s", name, f"; {meant} is meant, most likely" if meant else "",
@@ -171,7 +170,7 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
 
 
 def run_migrate(branch: schemas.Branch, schema: str, sql: bool, as_json: bool) -> None:
-    """The command ``migrate`` of either side."""
+    """Run ``outbox migrate`` or ``consumer migrate``."""
     check_schema(schema)
     if sql:
         sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
@@ -186,10 +185,10 @@ _SHOWN = {"error": "FAIL", "warning": "warn", "ok": "ok"}
 
 
 def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everything: bool) -> None:
-    """Print what a doctor found, the worst first, and end the process with the exit code that says so.
+    """Print doctor findings, most severe first, and exit with the corresponding code.
 
     Args:
-        everything: print what is in order, too; JSON always has it.
+        everything: Also print the checks that passed. JSON output always includes them.
     """
     findings = [replace(finding, what=redact(finding.what)) for finding in findings]
     counts = Counter(finding.level for finding in findings)
@@ -209,13 +208,13 @@ def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everythi
 
 
 def stop_on_signals(stop: Callable[[], None]) -> None:
-    """SIGTERM or SIGINT finishes the work at hand; a second one ends the process at once."""
+    """Stop gracefully on the first SIGTERM or SIGINT, and exit immediately on the second."""
 
     def second(signum: int, _frame: object) -> None:
         os._exit(128 + signum)
 
     def first(_signum: int, _frame: object) -> None:
-        # The kernel ignores what has no handler in the first process of a container.
+        # For a container's PID 1, the kernel ignores signals that have no handler.
         then = second if os.getpid() == 1 else signal.SIG_DFL
         signal.signal(signal.SIGTERM, then)
         signal.signal(signal.SIGINT, then)
@@ -226,7 +225,7 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
 
 
 def looked(look: Callable[[], list[Finding]], *, strict: bool) -> int:
-    """The look of `outbox.startup` in a process that does nothing else; its exit code."""
+    """Run the `outbox.startup` checks in a dedicated process and return its exit code."""
     try:
         examine_at_start(look, strict=strict, stopping=Stop())
     except NotStarted as error:
@@ -237,7 +236,7 @@ def looked(look: Callable[[], list[Finding]], *, strict: bool) -> int:
 
 @contextmanager
 def started(stop: Callable[[], None], look: Callable[[], list[Finding]], *, strict: bool) -> Iterator[None]:
-    """What is around the work of a command that runs for long: signals, and the look of `outbox.startup`."""
+    """Wrap a long-running command with signal handling and the `outbox.startup` checks."""
     stopping = Stop()
 
     def both() -> None:
@@ -250,38 +249,42 @@ def started(stop: Callable[[], None], look: Callable[[], list[Finding]], *, stri
 
 
 def spare_collector() -> None:
-    """Have Python look for garbage in what a command makes only: what is loaded by now stays, and to go through it once more takes a fifth
-    of a second at the end of every command. And less often: it would look after 700 new objects, which are a hundred events."""
+    """Reduce garbage collection overhead.
+
+    Freezing the objects loaded so far saves a 0.2 s scan at exit. The default threshold of 700 allocations would
+    trigger a collection about every 100 events.
+    """
     gc.freeze()
     gc.set_threshold(10_000)
 
 
 def run_app(application: typer.Typer) -> None:
-    """Run a command; our errors, the databases' and a full disk are one line on standard error, with the next step, and exit code 1
-    (2: the command line is wrong, 78: not started). No error shows a password."""
+    """Run a command, redacting passwords from any error.
+
+    Outbox, database and disk-full errors print one line with a remedy to standard error. The exit code is 1, or 2 for a
+    usage error, or 78 if strict startup checks failed.
+    """
     spare_collector()
     let_help_flow(application)
     guard_standard_error()
     try:
         application()
     except Exception as error:
-        sqlalchemy = sys.modules.get("sqlalchemy.exc")  # whoever raised an error of it has loaded it
+        sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
         databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
         foreseen = isinstance(error, (OutboxError, *databases))
         if not foreseen and getattr(error, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
             print_exception(error)
             raise SystemExit(1) from None
-        cause = getattr(error, "orig", None) or error  # SQLAlchemy's have the driver's there
+        cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
         print_error(f"{one_line(cause)}{_next_step(cause)}")
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None
 
 
 def _next_step(error: BaseException) -> str:
-    """What to do about errors whose words are the servers', or their clients'."""
-    if (
-        isinstance(error, psycopg.OperationalError) and error.sqlstate is None
-    ):  # there was no connection, or none any more
+    """Return a remedy to append to a server or driver error message."""
+    if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:  # the connection failed or was lost
         return "; see that PostgreSQL runs, and that DATABASE_URL has its address, a role, its password and a database"
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return "; the role of DATABASE_URL lacks this right, see `outbox roles` and `consumer roles`"
@@ -291,7 +294,7 @@ def _next_step(error: BaseException) -> str:
 
 
 def in_order(application: typer.Typer, names: str) -> None:
-    """Have help list the commands as one comes to need them, and not as they stand in the source."""
+    """Set the order in which help lists the commands."""
     places = {name: place for place, name in enumerate(names.split())}
     application.registered_commands.sort(
         key=lambda command: places[str(command.name or getattr(command.callback, "__name__", ""))]
@@ -299,7 +302,7 @@ def in_order(application: typer.Typer, names: str) -> None:
 
 
 def let_help_flow(application: typer.Typer) -> None:
-    """Have only empty lines end paragraphs: typer keeps a docstring's line ends, which are where the source is folded."""
+    """Unwrap help paragraphs, because typer preserves a docstring's line breaks."""
     for command in application.registered_commands:
         paragraphs = (command.help or inspect.getdoc(command.callback) or "").split("\n\n")
         command.help = "\n\n".join(" ".join(each.split()) for each in paragraphs)

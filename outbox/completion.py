@@ -1,7 +1,7 @@
-"""What Tab completes in the shell (`--install-completion`): names that only the database knows.
+"""Shell completion (`--install-completion`) for names stored in the database.
 
-A completion that hangs is worse than none, and so is one that prints an error into the command line: after a second, or whatever
-fails, there is nothing to choose from. Names that a shell might take for more than a word are left out.
+Completion must never hang or print an error, so it offers nothing on failure or after one second. Names containing
+shell metacharacters are omitted.
 """
 
 from __future__ import annotations

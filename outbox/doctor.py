@@ -1,7 +1,7 @@
-"""What is wrong, or will be, with the servers and what is set there: found before it hurts, with what to do about it.
+"""Diagnostic checks of the servers and their configuration, with remedies.
 
-`examine` looks and changes nothing; a server that is down is a finding and not an error. Every finding has a code that
-stays the same, and docs/reference/doctor.md explains each. What concerns the servers as such is here for both sides.
+`examine` is read-only and reports an unavailable server as a finding instead of raising. Finding codes are stable and
+documented in docs/reference/doctor.md. The server checks are shared with the consumer.
 """
 
 from __future__ import annotations
@@ -47,30 +47,30 @@ T = TypeVar("T")
 Level = Literal["ok", "warning", "error"]
 
 _WAITAOF_AT_LEAST = (7, 2)
-#: How long a transaction in the database may be open before it is worth a warning.
+#: Age at which an open transaction causes a warning.
 TRANSACTION_SECONDS: Final = 3600.0
-#: How long PostgreSQL may take for one thing that it is asked.
+#: Timeout for each PostgreSQL check.
 _ANSWER_SECONDS: Final = 30.0
-#: How long a pooler may take to give us a second session.
+#: Timeout for obtaining a second session from a pooler.
 _POOLER_SECONDS: Final = 2.0
-#: So many events that no relay has seen are looked at, for their topics.
+#: Maximum number of unsealed events scanned for their topics.
 _UNSEALED: Final = 10_000
 #: Probed when no stream is known yet.
 _SOME_STREAM = "doctor"
-#: Streams, and queues, with which every command is tried.
+#: Number of streams, and of queues, on which every command is probed.
 _TRIED: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was looked at.
+    """The result of one check.
 
     Attributes:
-        code: what was looked at; stays the same.
-        level: ``ok``; ``warning``: works, but something is lost, slow or at risk; ``error``: does not work, or events
-            can be lost from the transport again and again.
-        what: what was found.
-        do: what to do about it; empty if nothing.
+        code: Stable identifier of the check.
+        level: ``ok``; ``warning`` if the system works but with loss, slowness or risk; ``error`` if it does not work or
+            the transport can lose events repeatedly.
+        what: Description of the result.
+        do: The remedy, or empty if none is needed.
     """
 
     code: str
@@ -81,14 +81,14 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """From where on something is a warning.
+    """Warning thresholds.
 
     Attributes:
-        transaction_seconds: how long a transaction of anybody in the database is open. Default 1 hour.
-        idle_seconds: how long one is open without doing anything. Default 1 minute.
-        clock_seconds: difference between the clocks of PostgreSQL, Redis and this machine. Default 5.
-        silent_seconds: how long a group has not acknowledged anything although there is something. Default 1 day.
-        memory_share: share of Redis' memory in use, as a part of what the relay pauses at. Default 0.75.
+        transaction_seconds: Age of any open transaction in the database. Default 1 hour.
+        idle_seconds: Time spent idle in a transaction. Default 1 minute.
+        clock_seconds: Clock skew between PostgreSQL, Redis and this machine. Default 5.
+        silent_seconds: Time without an acknowledgement from a group that has a backlog. Default 1 day.
+        memory_share: Redis memory usage as a fraction of the relay's pause threshold. Default 0.75.
     """
 
     transaction_seconds: float = TRANSACTION_SECONDS
@@ -99,51 +99,51 @@ class Limits:
 
 
 def ok(code: str, what: str) -> Finding:
-    """A finding that nothing is to be done about."""
+    """Create a finding that needs no action."""
     return Finding(code, "ok", what)
 
 
 def warning(code: str, what: str, do: str) -> Finding:
-    """A finding that can wait."""
+    """Create a non-urgent finding."""
     return Finding(code, "warning", what, do)
 
 
 def error(code: str, what: str, do: str) -> Finding:
-    """A finding that cannot wait."""
+    """Create a finding that needs immediate action."""
     return Finding(code, "error", what, do)
 
 
 def parted(message: str, do: str = "") -> tuple[str, str]:
-    """What is wrong, and what to do: an error's message says that after the first full stop, or else it is `do`."""
+    """Split an error message after its first sentence into problem and remedy. The remedy defaults to `do`."""
     what, _, rest = message.partition(". ")
     return what, rest or do
 
 
-#: Outages: the look is to be taken again.
+#: Outages, after which the checks must be repeated.
 _AWAY: Final = frozenset({"database-unavailable", "redis-unavailable"})
-#: Errors that pass, which relay and consumers name when they meet them, and wait for.
+#: Transient errors. The relay and consumers log them and wait for recovery.
 _PASSING: Final = frozenset({"redis-memory", "redis-aof", "redis-snapshot", "stream-unusable", "stale-relay"})
-#: Warnings by which events are lost, streams stand still, or the worst cannot be seen.
+#: Warnings that can mean lost events, stalled streams or undetected errors.
 _GRAVE: Final = frozenset({"database-synchronous-commit", "redis-cluster", "redis-info"})
 
 
 def dangerous(finding: Finding) -> bool:
-    """Whether it means loss or standing still, and does not pass by itself: what is looked for at the start."""
+    """Return whether the finding is a persistent risk of loss or stalling. Startup checks report these."""
     if finding.level == "error":
         return finding.code not in _AWAY | _PASSING
     return finding.level == "warning" and finding.code in _GRAVE
 
 
 def away(finding: Finding) -> bool:
-    """Whether a server did not answer, so that what it was to be asked is not known."""
+    """Return whether the finding reports an unavailable server, whose checks are therefore incomplete."""
     return finding.code in _AWAY
 
 
 class Examination:
-    """Findings as they are made; a server that does not answer is one of them.
+    """Collects findings, including server failures.
 
     Attributes:
-        connection: to PostgreSQL, if there is one; it may take `_ANSWER_SECONDS` for a question.
+        connection: The PostgreSQL connection, if any. Each check on it times out after `_ANSWER_SECONDS`.
     """
 
     def __init__(self) -> None:
@@ -151,7 +151,7 @@ class Examination:
         self.connection: Connection | None = None
 
     def ask(self, question: Callable[[], T]) -> T | None:
-        """The answer; None and a finding if the server does not give one."""
+        """Return the result of `question`. On a server error, record a finding and return None."""
         connection = self.connection
         try:
             if connection is None or connection.closed:
@@ -171,7 +171,7 @@ class Examination:
         return None
 
     def facts(self, connection: Connection, settings: Settings) -> DatabaseFacts | None:
-        """What PostgreSQL says about itself; from now on it is asked by this connection."""
+        """Query the PostgreSQL server's properties, and use this connection for later checks."""
         self.connection = connection
         facts = self.ask(lambda: database_facts(connection))
         if facts is None or not facts.pooled or not facts.transactions:
@@ -179,26 +179,26 @@ class Examination:
         try:
             with closing(connect(settings, "doctor")) as other, schemas.answering(other, _POOLER_SECONDS):
                 return replace(facts, keeps_session=keeps_session(connection, other))
-        except psycopg.Error:  # it has no second session for us
+        except psycopg.Error:  # the pooler has no second session available
             return facts
 
     def _away(self, finding: Finding) -> None:
-        """Once for each server."""
+        """Record an outage, at most once per server."""
         if all(before.code != finding.code for before in self.findings):
             self.findings.append(finding)
 
     def add(self, findings: Iterable[Finding]) -> bool:
-        """Add what is found; whether there is no error in it, so that what rests on it can be looked at."""
+        """Add findings. Return True if none is an error, so that dependent checks can run."""
         before = len(self.findings)
         self.ask(lambda: self.findings.extend(findings))
         return all(finding.level != "error" for finding in self.findings[before:])
 
 
 def examine(settings: RelaySettings, limits: Limits | None = None, consumer_schema: str = "public") -> list[Finding]:
-    """Look at everything that the relay needs. Changes nothing, and raises nothing for a server that is down.
+    """Check the relay's requirements. Read-only; an unavailable server is reported as a finding.
 
     Args:
-        consumer_schema: where the consumers' tables are, if they are in the same database.
+        consumer_schema: Schema of the consumer tables, if they share this database.
     """
     seen, limits = Examination(), limits or Limits()
     known = _Known()
@@ -221,7 +221,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
 
 @dataclass(slots=True)
 class _Known:
-    """What PostgreSQL knows that Redis is asked about."""
+    """PostgreSQL state needed by the Redis checks."""
 
     facts: DatabaseFacts | None = None
     streams: Sequence[str] = ()
@@ -231,13 +231,13 @@ class _Known:
 
 @dataclass(frozen=True, slots=True)
 class _Published:
-    """What of the outbox is to be in streams, and who sees to it.
+    """The publishing state according to PostgreSQL.
 
     Attributes:
-        outbox: `Store.identity`.
-        unsealed: topics with events that no relay has seen.
-        relays: as `Store.relays`.
-        moved: as `outbox.moves.Location.moved`.
+        outbox: See `Store.identity`.
+        unsealed: Topics with unsealed events.
+        relays: See `Store.relays`.
+        moved: See `outbox.moves.Location.moved`.
     """
 
     outbox: str
@@ -271,12 +271,12 @@ def _look_into_database(
 
 
 def connect(settings: Settings, application: str) -> Connection:
-    """A connection to look with."""
+    """Open a PostgreSQL connection for the checks."""
     return schemas.connect(settings.database_url.get_secret_value(), application, autocommit=True)
 
 
 def transport(settings: Settings) -> Router:
-    """A transport to look with."""
+    """Create a transport for the checks."""
     return Router.from_url(
         settings.redis_url.get_secret_value(),
         prefix=settings.key_prefix,
@@ -284,11 +284,11 @@ def transport(settings: Settings) -> Router:
     )
 
 
-# --- PostgreSQL, for both sides ------------------------------------------------------------------------------------------
+# --- PostgreSQL checks, shared with the consumer ---
 
 
 def database(facts: DatabaseFacts) -> Iterator[Finding]:
-    """The server and what is set there."""
+    """Check the PostgreSQL version and configuration."""
     major = facts.version // 10_000
     lowest, highest = schemas.TRIED
     if major < lowest:
@@ -330,7 +330,7 @@ def database(facts: DatabaseFacts) -> Iterator[Finding]:
 
 
 def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -> Iterator[Finding]:
-    """Who holds the oldest snapshot of the database, and what else keeps VACUUM and changes of partitions waiting."""
+    """Check the oldest snapshot and anything else that can block VACUUM or partition maintenance."""
     with reading(connection):
         found = open_transactions(connection)
         prepared = prepared_transactions(connection)
@@ -390,7 +390,7 @@ def _who(transaction: OpenTransaction) -> str:
 
 
 def tables(connection: Connection, branch: schemas.Branch, schema: str, wanted: Mapping[str, str]) -> Iterator[Finding]:
-    """Whether the tables are of this version, and whether we have the rights `wanted` on them."""
+    """Check the schema revision and the `wanted` table privileges."""
     with reading(connection):
         missing = lacking(connection, schema, wanted)
     if missing:
@@ -412,7 +412,7 @@ def tables(connection: Connection, branch: schemas.Branch, schema: str, wanted: 
 
 
 def upkeep_rights(connection: Connection, schema: str, wanted: Mapping[str, str]) -> Finding:
-    """Whether this role has the rights `wanted`, without which only what is old stays."""
+    """Check the `wanted` privileges, which are needed only to purge old data."""
     with reading(connection):
         missing = lacking(connection, schema, wanted)
     if not missing:
@@ -424,7 +424,7 @@ def upkeep_rights(connection: Connection, schema: str, wanted: Mapping[str, str]
 
 
 def partition_rights(connection: Connection, schema: str, table: str) -> Finding:
-    """Whether this role can make and drop partitions."""
+    """Check that this role can create and drop partitions."""
     with reading(connection):
         allowed = may_partition(connection, schema, table)
     if allowed:
@@ -437,7 +437,7 @@ def partition_rights(connection: Connection, schema: str, table: str) -> Finding
 
 
 def partitions(present: Sequence[Partition], schema: str, table: str) -> Iterator[Finding]:
-    """What persons attached, detached or changed."""
+    """Check for partitions that were attached, detached or altered manually."""
     shown = f"{schema}.{table}"
     if not any(found.default for found in present):
         yield error(
@@ -457,7 +457,7 @@ def partitions(present: Sequence[Partition], schema: str, table: str) -> Iterato
         yield ok("foreign-partitions", f"all partitions of {table} are as they were made")
 
 
-# --- the outbox ------------------------------------------------------------------------------------------------------------
+# --- outbox checks ---
 
 
 def _outbox(connection: Connection, store: Store, settings: RelaySettings, known: _Known) -> Iterator[Finding]:
@@ -477,7 +477,7 @@ def _outbox(connection: Connection, store: Store, settings: RelaySettings, known
 def _retention(
     connection: Connection, store: Store, settings: RelaySettings, topics: set[str], consumer_schema: str
 ) -> Iterator[Finding]:
-    """Ledgers must remember for longer than an event can come again."""
+    """Check that ledger retention covers the period in which an event can be redelivered."""
     stays = math.ceil(settings.stream_keep_seconds)
     needed = StreamInfo(None, settings.retention_seconds, None, stays).remember_seconds or 0
     with reading(connection):
@@ -541,7 +541,7 @@ def _lanes(heads: Sequence[StreamHead], settings: RelaySettings) -> Iterator[Fin
 
 
 def _groups(there: Router, progress: Sequence[GroupProgress], limits: Limits) -> Iterator[Finding]:
-    """Groups that were seen once: nothing is trimmed that one of them has not acknowledged."""
+    """Check for missing or inactive groups, whose unacknowledged events block trimming."""
     fine = 0
     for group in progress:
         try:
@@ -570,7 +570,7 @@ def _groups(there: Router, progress: Sequence[GroupProgress], limits: Limits) ->
 def _publishing(
     there: Router, known: _Published, groups: Sequence[GroupProgress], settings: RelaySettings
 ) -> Iterator[Finding]:
-    """Whether what was recorded gets into the streams, and to somebody who reads it."""
+    """Check that recorded events are published and that their topics have consumers."""
     newest = {head.stream: head.seq for head in known.heads}
     coming = {stream for topic in known.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
     markers = own_markers(there, known.outbox, there.markers(sorted({*newest, *coming})))
@@ -594,7 +594,7 @@ def _publishing(
             "relay-missing", f"{known.relays} relays are connected{'' if waits else ', and nothing waits for one'}"
         )
     unread = _unread(there, [stream for stream, found in markers.items() if isinstance(found, Marker)])
-    unread = unread - {topic_of(group.stream) for group in groups}  # of which group-missing speaks
+    unread = unread - {topic_of(group.stream) for group in groups}  # group-missing covers these
     for topic in sorted(unread):
         yield warning(
             "topic-unread", f"nobody reads topic {topic}, which has events: no consumer has ever asked for them",
@@ -605,7 +605,7 @@ def _publishing(
 
 
 def _unread(there: Router, streams: Sequence[str]) -> set[str]:
-    """The topics of these streams that have no group in any of them."""
+    """Return the topics that have no consumer group on any of these streams."""
     groups: dict[str, int] = {}
     for stream, state in there.look(streams).items():
         if isinstance(state, StreamState):
@@ -613,17 +613,17 @@ def _unread(there: Router, streams: Sequence[str]) -> set[str]:
     return {topic for topic, number in groups.items() if not number}
 
 
-# --- Redis, for both sides ---------------------------------------------------------------------------------------------------
+# --- Redis checks, shared with the consumer ---
 
 
 def facts_of(seen: Examination, there: Router) -> list[ServerFacts]:
-    """What the server, or every primary of a cluster, says about itself; one that does not answer is a finding."""
+    """Query the properties of the server or of each cluster primary. A failure is recorded as a finding."""
     answers = [seen.ask(partial(there.facts, node)) for node in seen.ask(there.nodes) or ()]
     return [facts for facts in answers if facts is not None]
 
 
 def every_redis(servers: Sequence[ServerFacts], limits: Limits, pause_share: float) -> Iterator[Finding]:
-    """`redis` for each; what is wrong is said of every node of a cluster, what is in order once."""
+    """Run `redis` for each server. Report problems per node, and passed checks once."""
     if len(servers) == 1:
         yield from redis(servers[0], limits, pause_share)
         return
@@ -639,10 +639,10 @@ def every_redis(servers: Sequence[ServerFacts], limits: Limits, pause_share: flo
 
 
 def redis(facts: ServerFacts, limits: Limits, pause_share: float) -> Iterator[Finding]:
-    """The server and what is set there.
+    """Check the Redis version and configuration.
 
     Args:
-        pause_share: share of its memory in use at which the relay pauses.
+        pause_share: Fraction of maxmemory at which the relay pauses.
     """
     yield _version(facts)
     if facts.unknown:
@@ -763,7 +763,7 @@ def _replication(facts: ServerFacts) -> Iterator[Finding]:
 
 
 def _safety(servers: Sequence[ServerFacts], settings: RelaySettings) -> Iterator[Finding]:
-    """Whether what is published can be as safe as ``OUTBOX_WAIT_…`` wants it; else the relay stands still."""
+    """Check that the servers can satisfy ``OUTBOX_WAIT_…``. Otherwise the relay stalls."""
     wrong = [(facts, why) for facts in servers for why in _unsafe(facts, settings)]
     for facts, why in wrong:
         yield error(
@@ -789,8 +789,10 @@ def _unsafe(facts: ServerFacts, settings: RelaySettings) -> Iterator[str]:
 
 
 def redis_rights(there: Router, streams: Sequence[str], side: Literal["relay", "consumer"]) -> Iterator[Finding]:
-    """Which commands our user may not run on these streams; each is tried without an effect. Where there are many streams, that takes
-    long: of most only those are tried that read and write."""
+    """Check ACL permissions on these streams by probing commands without side effects.
+
+    A full probe is slow, so streams beyond the first `_TRIED` get one only if they fail a read and write probe.
+    """
     refused: dict[tuple[str, ...], list[str]] = {}
     queues = [stream for stream in streams if is_queue(stream)]
     others = [stream for stream in streams if not is_queue(stream)]
@@ -812,13 +814,13 @@ def redis_rights(there: Router, streams: Sequence[str], side: Literal["relay", "
 
 
 def stream_unusable(stream: str, failure: StreamUnusable) -> Finding:
-    """A stream that is none, or that we may not look at."""
+    """Create the finding for a stream whose key has the wrong type or is inaccessible."""
     do = "Remove the key if it is not a stream (the relay publishes it again), or see redis-rights."
     return error("stream-unusable", *parted(f"stream {stream} cannot be used: {one_line(failure)}", do))
 
 
 def clocks(database: DatabaseFacts | None, servers: Sequence[ServerFacts], limits: Limits) -> Iterator[Finding]:
-    """How far the clocks of PostgreSQL, Redis (of a cluster, the worst) and this machine are apart, of those that answer."""
+    """Check clock skew between this machine and the reachable servers, using a cluster's worst node."""
     known = {
         "this machine": 0.0,
         "PostgreSQL": database.ahead_seconds if database else None,

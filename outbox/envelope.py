@@ -1,27 +1,26 @@
-"""The published language: `Event` as a producer records it, and `Job`, which is one for a queue; `Envelope` as a consumer receives
-it, and the wire between.
+"""Event types and the wire format. Producers record an `Event` or `Job`; consumers receive an `Envelope`.
 
-On the wire an event is a flat list of fields, named as in CloudEvents 1.0 (https://github.com/cloudevents/spec), so
-that other languages can read a stream without this library. What is absent or default is not written:
+On the wire, an event is a flat list of fields named as in CloudEvents 1.0 (https://github.com/cloudevents/spec), so
+other languages can read a stream without this library. Absent and default values are omitted:
 
 | field | meaning | when absent |
 |---|---|---|
-| ``data`` | payload, bytes as the producer encoded them | (always there) |
-| ``id`` | event id, a UUID in canonical form | (always there) |
-| ``type`` | event type | (always there) |
-| ``subject`` | key: what the event is about, and what is kept in order | no key |
+| ``data`` | payload bytes, as the producer encoded them | (required) |
+| ``id`` | event ID, a UUID in canonical form | (required) |
+| ``type`` | event type | (required) |
+| ``subject`` | key: the entity that the event concerns, and the unit of ordering | no key |
 | ``version`` | version of the key's entity, a decimal integer | no version |
 | ``datacontenttype`` | media type of ``data`` | ``application/json`` |
-| ``time`` | when it happened, RFC 3339 | the instant inside a UUIDv7 id |
-| ``source`` | what produced it, a URI reference | no source |
-| ``batch`` | on the last entry of a batch in a stream: the batch's number and the beginning of its token; everything of the batch stands before it | not the last |
+| ``time`` | time of occurrence, RFC 3339 | the timestamp in a UUIDv7 ID |
+| ``source`` | the producer, a URI reference | no source |
+| ``batch`` | batch number and token prefix, on the batch's last entry in a stream | not the last entry |
 | (other) | headers: CloudEvents extension attributes | no headers |
 
-In what goes to a queue (a topic that begins with ``queue/``) three headers are the `Job`'s own: ``runat``, when it is to run (RFC
-3339 in UTC, with microseconds; absent: at once), ``priority`` (``high`` or ``low``; absent: normal) and ``lifo`` (``1``; absent: it
-comes after those before it).
+On queues (topics that begin with ``queue/``), three headers are reserved for `Job`: ``runat`` (the scheduled time, RFC
+3339 in UTC with microseconds; default: immediately), ``priority`` (``high`` or ``low``; default: normal) and ``lifo``
+(``1``; default: first in, first out).
 
-No I/O here, and no third party's types beyond msgspec.
+No I/O here, and no third-party types other than msgspec's.
 """
 
 from __future__ import annotations
@@ -65,15 +64,15 @@ MAX_VERSION: Final = 2**63 - 1
 
 #: One pattern for names that become part of a Redis key: no braces (hash tags), colons (lanes), spaces or controls.
 TOPIC_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,199}"
-#: Topics that begin so are queues: what they carry is done by one worker of a pool. The rest is the queue's name.
+#: Prefix of queue topics, whose jobs each run on one worker. The rest of the topic is the queue name.
 QUEUE_PREFIX: Final = "queue/"
 QUEUE_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}"
 Priority = Literal["high", "normal", "low"]
-#: Headers that are a job's own, and in events for streams headers like any other.
+#: Headers reserved on queues. On streams, they are ordinary headers.
 RUN_AT, PRIORITY, LIFO = JOB_HEADERS = ("runat", "priority", "lifo")
 #: CloudEvents 1.0, "Naming Conventions": lower-case letters and digits.
 HEADER_PATTERN: Final = r"[a-z][a-z0-9]{0,39}"
-#: Attribute names that are the envelope's own, and so cannot be headers.
+#: Envelope attribute names, which cannot be used as headers.
 RESERVED: Final = frozenset(
     [
         "id",
@@ -94,36 +93,37 @@ RESERVED: Final = frozenset(
 _TOPIC = re.compile(TOPIC_PATTERN)
 _QUEUE = re.compile(QUEUE_PATTERN)
 _HEADER = re.compile(HEADER_PATTERN)
-#: What queue_publish.lua can read as well, which says when a job is due; it takes what it cannot read as due at once.
+#: The formats that queue_publish.lua can parse. It treats any other value as due immediately.
 _RUN_AT = re.compile(r"\d{4}-\d\d-\d\d[Tt ]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d(:?\d\d)?)", re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
-#: A tuple: to make `a | b` takes longer than to ask `isinstance`, and this is asked for every event.
+#: A tuple, because building `a | b` for every event costs more than the `isinstance` call.
 _BYTES = (bytes, bytearray, memoryview)
 _CONTENT_TYPE = re.compile(r"[!-~][ -~]{0,199}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """What a producer records: one fact, in the transaction that made it true.
+    """A fact that a producer records in its business transaction.
 
     Args:
-        topic: where it is published; letters, digits and ``._/-``, at most 200.
-        type: what happened, e.g. ``payment.received``; at most 200 characters, none of them control characters.
-        payload: any JSON value, dataclass, msgspec Struct, pydantic model or pydantic dataclass; or bytes together
-            with `content_type`. Pydantic objects are serialized by pydantic, in JSON mode and with aliases.
-            Stored and delivered byte-equal. Integers are exact; Decimals become JSON strings, so they are exact too.
-        key: what the event is about (an account, an order). Events of one key are published in commit order.
-        version: the entity's version after the change, 0 to 2**63-1; lets a consumer skip what is older than applied.
-        id: made once, here (UUIDv7), so that every retry of the producer keeps it. A handler derives it from the event
-            that it handles (`Envelope.derived_id`).
-        time: when it happened, an aware datetime; default: the instant in a UUIDv7 id, or when it is recorded.
-        source: what produced it (CloudEvents ``source``), at most 200 characters.
-        headers: at most 32 of up to 1,024 bytes; names are lower-case letters and digits (CloudEvents extension
-            attributes), e.g. ``traceparent``. In an event for a queue those of `Job` are refused.
-        content_type: media type of a bytes payload.
+        topic: Destination topic. At most 200 letters, digits and ``._/-``.
+        type: Event type, e.g. ``payment.received``. At most 200 characters, without control characters.
+        payload: Any JSON value, dataclass, msgspec Struct, pydantic model or pydantic dataclass; or bytes with
+            `content_type`. Pydantic serializes its own objects, in JSON mode and with aliases. The encoded bytes are
+            stored and delivered unchanged. Integers are exact, as are Decimals, which become JSON strings.
+        key: The entity concerned, such as an account. Events with the same key are published in commit order.
+        version: The entity's version after the change, 0 to 2**63-1. Lets consumers skip stale events.
+        id: Defaults to a UUIDv7 generated on construction, so retries with this object keep the ID. In a handler, use
+            `Envelope.derived_id`.
+        time: Time of occurrence, an aware datetime. Defaults to the timestamp in a UUIDv7 ID, or else the recording
+            time.
+        source: The producer (CloudEvents ``source``). At most 200 characters.
+        headers: At most 32 values of up to 1,024 bytes. Names are lower-case letters and digits (CloudEvents extension
+            attributes), e.g. ``traceparent``. On queues, the headers used by `Job` are rejected.
+        content_type: Media type of a bytes payload.
 
     Raises:
-        InvalidEvent: a field breaks its rule; names both.
+        InvalidEvent: A field is invalid. The error names the field and the rule.
     """
 
     topic: str
@@ -137,7 +137,7 @@ class Event:
     headers: Mapping[str, str] = field(default_factory=dict)
     content_type: str | None = None
 
-    #: The payload as it is stored and published; encoded when the event is made.
+    #: The payload as stored and published, encoded on construction.
     data: bytes = field(init=False, repr=False, compare=False, default=b"")
 
     def __post_init__(self) -> None:
@@ -185,19 +185,19 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job(Event):
-    """Work that exactly one worker of a pool is to do, recorded in the transaction that makes it necessary: an `Event` for a queue.
+    """An `Event` for a queue: work recorded in a business transaction and run by exactly one worker.
 
     Args:
-        queue: the queue's name; letters, digits and ``._-``, at most 100. Its topic is ``queue/`` and that.
-        type: what is to be done, e.g. ``send_receipt``; a consumer of the queue has a `consumer.Consumer.job` for it.
-        run_at: not before this, an aware datetime; or a timedelta from now, by this machine's clock. Redis' clock says when it is
-            time. Default: at once.
-        priority: ``high`` before ``normal`` before ``low``, yet those have a share of the workers' time, too.
-        lifo: it comes before those that wait already, not after them.
-        id: of two jobs with the same id one is done.
+        queue: Queue name. At most 100 letters, digits and ``._-``. The topic is ``queue/`` followed by this name.
+        type: Job type, e.g. ``send_receipt``. Selects the `consumer.Consumer.job` handler.
+        run_at: Earliest start, as an aware datetime or a timedelta added to the local clock. The Redis clock decides
+            when the job is due. Default: immediately.
+        priority: ``high``, ``normal`` or ``low``. Higher priorities run first, but lower ones are not starved.
+        lifo: Run before the jobs that are already queued.
+        id: Jobs with the same ID run only once.
 
     Raises:
-        InvalidEvent: a field breaks its rule; names both.
+        InvalidEvent: A field is invalid. The error names the field and the rule.
     """
 
     topic: str = field(init=False, repr=False, default="")
@@ -232,17 +232,17 @@ P_co = TypeVar("P_co", covariant=True, default=Any)
 
 
 class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
-    """An event as a consumer receives it: ``Envelope[Payment]`` has a `Payment` as its payload.
+    """An event as a consumer receives it. ``Envelope[Payment]`` has a `Payment` payload.
 
     Attributes:
-        id, topic, type, key, version, time, source, headers: as recorded; `time` falls back to the instant in a
-            UUIDv7 id.
-        data: the payload's bytes, as recorded.
-        content_type: their media type.
-        payload: the decoded JSON value, for other media types the bytes. Integers are exact. Of the type that the handler's
-            annotation gives it, if that does.
-        delivery_count: how often it was delivered to this consumer, 1 for the first time.
-        run_at: of a job, when it was to run; None: at once.
+        id, topic, type, key, version, time, source, headers: As recorded. `time` falls back to the timestamp in a
+            UUIDv7 ID.
+        data: The payload bytes, as recorded.
+        content_type: Media type of `data`.
+        payload: The decoded JSON value, or bytes for other media types. Integers are exact. Converted to the type in
+            the handler's annotation, if any.
+        delivery_count: Number of deliveries to this consumer, starting at 1.
+        run_at: A job's scheduled time, or None if it was not delayed.
     """
 
     id: uuid.UUID
@@ -260,15 +260,14 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
     run_at: datetime | None = None
 
     def derived_id(self, name: str) -> uuid.UUID:
-        """An id for what follows from this event: the same whenever and wherever this event is handled (UUIDv5, RFC 9562,
-        section 5.5, of the event's id and the name).
+        """Return a deterministic ID for a follow-up event: the UUIDv5 (RFC 9562, section 5.5) of `id` and `name`.
 
         Args:
-            name: what follows (``receipt``, ``line-3``), 1 to 200 characters. Of all that follows from one event, whoever
-                records it, each needs another name: consumers take a second event of the same id for the first again.
+            name: Name of the follow-up (``receipt``, ``line-3``), 1 to 200 characters. It must be unique among this
+                event's follow-ups across all consumers, because a repeated ID is treated as a duplicate.
 
         Raises:
-            InvalidEvent: the name has control characters or lone surrogates, or another length.
+            InvalidEvent: The name has an invalid length, control characters or lone surrogates.
         """
         _check_text("name", name)
         return uuid.uuid5(self.id, name)
@@ -278,10 +277,10 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
 
 
 def check_topic(topic: str, name: str = "topic") -> str:
-    """Return `topic` if it is a valid topic name.
+    """Validate and return a topic name.
 
     Raises:
-        InvalidEvent: it is not.
+        InvalidEvent: The name is invalid.
     """
     if not isinstance(topic, str) or not _TOPIC.fullmatch(topic):
         raise InvalidEvent(name, f"must match {TOPIC_PATTERN}, is {_shown(topic)}")
@@ -293,10 +292,10 @@ def check_topic(topic: str, name: str = "topic") -> str:
 
 
 def check_queue(queue: str) -> str:
-    """Return `queue` if it is a valid name of a queue.
+    """Validate and return a queue name.
 
     Raises:
-        InvalidEvent: it is not.
+        InvalidEvent: The name is invalid.
     """
     if not isinstance(queue, str) or not _QUEUE.fullmatch(queue):
         raise InvalidEvent("queue", f"must match {QUEUE_PATTERN}, is {_shown(queue)}")
@@ -309,7 +308,7 @@ def is_queue(topic: str) -> bool:
 
 
 def rfc3339(instant: datetime) -> str:
-    """An aware instant as RFC 3339 in UTC with microseconds, so that the order of the texts is that of the instants."""
+    """Format an aware datetime as RFC 3339 in UTC with microseconds, so that the strings sort chronologically."""
     return instant.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -339,7 +338,7 @@ def _check_content_type(value: str) -> None:
 
 
 def _in_utc(name: str, instant: datetime) -> datetime:
-    """The same instant; refuses one that means another elsewhere, or that a consumer could not read."""
+    """Convert to UTC, rejecting naive datetimes and those outside the range that consumers can parse."""
     if instant.tzinfo is None or instant.utcoffset() is None:
         raise InvalidEvent(name, "must carry a time zone; a naive datetime means a different instant elsewhere")
     try:
@@ -391,10 +390,10 @@ def _checked_headers(headers: Mapping[str, str], *, for_queue: bool) -> dict[str
 
 
 def encode_json(payload: Any, name: str = "payload") -> bytes:
-    """Encode a payload (or what goes by that name) as compact UTF-8 JSON, exactly or not at all.
+    """Encode a value losslessly as compact UTF-8 JSON. `name` is the root of error paths.
 
     Raises:
-        InvalidEvent: something in it has no exact JSON form; names the path (``payload.items[2]``).
+        InvalidEvent: A value has no exact JSON form. The error names its path (``payload.items[2]``).
     """
     return _ENCODER.encode(_plain(payload, name, 0))
 
@@ -403,14 +402,14 @@ _ENCODER: Final = msgspec.json.Encoder()
 
 
 def decode_json(data: bytes) -> Any:
-    """Decode JSON strictly: UTF-8, no NaN or Infinity, nor a number that a float cannot hold (1e400). Integers are exact.
+    """Decode strict UTF-8 JSON, rejecting NaN, Infinity and float overflow (1e400). Integers are exact.
 
     Raises:
-        ValueError: it is not JSON.
+        ValueError: The data is not valid JSON.
     """
     try:
         return _FAST_JSON.decode(data)
-    except (msgspec.MsgspecError, RecursionError):  # which also refuses a lone surrogate; the other says what is wrong
+    except (msgspec.MsgspecError, RecursionError):  # json accepts lone surrogates and explains other errors
         return _JSON.decode(data.decode())
 
 
@@ -431,12 +430,12 @@ _JSON: Final = json.JSONDecoder(parse_constant=_refuse_constant, parse_float=_fi
 
 _MAX_DEPTH = 64
 _MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading them is 4,300
-#: What msgspec leaves to `_plain`, which checks and names the path.
+#: Types that msgspec passes through, so that `_plain` validates them and reports their path.
 _LEAVES = (Decimal, datetime, date, time, uuid.UUID, bytes, bytearray, memoryview)
 
 
 def _plain(value: Any, path: str, depth: int) -> Any:
-    """The value as JSON's own types, or InvalidEvent naming the path of what has no exact form."""
+    """Convert to JSON types, or raise InvalidEvent with the path of a value that has no exact JSON form."""
     kind = type(value)
     if kind is str:
         if value.isascii():
@@ -468,7 +467,7 @@ def _plain(value: Any, path: str, depth: int) -> Any:
                 and key.isascii()
                 and ((type(item) is int and item.bit_length() < 64) or (type(item) is str and item.isascii()))
             ):
-                plain[key] = item  # most are so; to write down where it stands costs more than the rest
+                plain[key] = item  # fast path: building the error path would dominate the cost
                 continue
             if not isinstance(key, str):
                 raise InvalidEvent(path, f"has the key {_shown(key)}; keys must be strings")
@@ -532,11 +531,11 @@ _WIRE: Final = ("data", "id", "type", "subject", "version", "datacontenttype", "
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Consecutive entries with the same fields, column by column: what travels fast, since most entries are alike.
+    """Consecutive entries with the same fields, stored by column for speed. Most entries have the same fields.
 
     Attributes:
-        names: the fields' names, ``data`` first.
-        columns: for each name the values of all entries: bytes for ``data``, text for the others.
+        names: Field names, ``data`` first.
+        columns: The values of each field: bytes for ``data``, text for the others.
     """
 
     names: Sequence[str]
@@ -553,8 +552,10 @@ class Run:
 
 
 def wire(rows: Sequence[Sequence[Any]], batch: str | None = None) -> list[Run]:
-    """The entries of rows (see `ROW`; further columns do not matter), in their order; the last says that `batch` (see
-    `outbox.transport.Marker.label`) ends."""
+    """Convert rows (see `ROW`; extra columns are ignored) to entries, preserving order.
+
+    The last entry carries `batch` (see `outbox.transport.Marker.label`) to mark the end of the batch.
+    """
     if not rows:
         return []
     columns = [list(map(column, rows)) for column in _COLUMNS]
@@ -578,7 +579,7 @@ def wire(rows: Sequence[Sequence[Any]], batch: str | None = None) -> list[Run]:
 
 
 def _headers(texts: list[str | None]) -> list[Mapping[str, Any]]:
-    """All at once, since with tracing every event has some."""
+    """Decode all headers in one call, because with tracing every event has them."""
     if not any(texts):
         return [{}] * len(texts)
     found: list[Mapping[str, Any]] = msgspec.json.decode(f"[{','.join(text or '{}' for text in texts)}]")
@@ -586,7 +587,7 @@ def _headers(texts: list[str | None]) -> list[Mapping[str, Any]]:
 
 
 def _shape(row: Sequence[Any]) -> tuple[Any, ...]:
-    """What two rows of one run have in common: which fields there are, and the names of the headers."""
+    """Return the key that groups rows into runs: the fields present and the header names."""
     return (*(value is None for value in row[_KEY:_HEADERS]), tuple(row[_HEADERS]))
 
 
@@ -597,10 +598,10 @@ def _run(columns: Sequence[Sequence[Any]], headers: Sequence[str]) -> Run:
 
 
 def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1) -> Envelope:
-    """The event in a stream's entry. Unknown fields are headers; ``batch`` is the relay's own.
+    """Decode a stream entry. Unknown fields become headers; the relay's ``batch`` field is ignored.
 
     Raises:
-        UndecodableEntry: a required field is missing or one is malformed; names it.
+        UndecodableEntry: A field is missing or malformed. The error names it.
     """
     texts = _texts(fields)
     raw_id, kind, data = texts.pop("id", None), texts.pop("type", None), fields.get(b"data")
@@ -645,8 +646,10 @@ def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1) -
 
 
 def decode_alike(topic: str, entries: Sequence[Mapping[bytes, bytes]]) -> list[Envelope] | None:
-    """What `decode` says of entries that were delivered for the first time and have the same fields in the same order: column by column,
-    which takes a third of the time. None: something about them is unusual, and `decode` knows what."""
+    """Decode first deliveries that have the same fields in the same order.
+
+    Decoding by column is three times as fast as `decode`. Returns None if the caller must fall back to `decode`.
+    """
     names = tuple(entries[0])
     if is_queue(topic) or b"datacontenttype" in names or b"time" in names:
         return None
@@ -672,10 +675,10 @@ _NAMES: Final = (b"id", b"type", b"subject", b"source")
 
 
 def _column(raw: Sequence[bytes], longest: int | None = None) -> list[str]:
-    """A text field of many entries.
+    """Decode a column of text values.
 
     Raises:
-        ValueError: one is not UTF-8, has a NUL character or more characters than `longest`.
+        ValueError: A value is not UTF-8, contains NUL or exceeds `longest` characters.
     """
     texts = b"\0".join(raw).decode().split("\0")
     if len(texts) != len(raw) or (longest is not None and len(max(texts, key=len)) > longest):
@@ -684,14 +687,14 @@ def _column(raw: Sequence[bytes], longest: int | None = None) -> list[str]:
 
 
 def _versions(raw: Sequence[bytes]) -> list[int]:
-    """Versions of many entries, or ValueError: one is none, or might be too large."""
+    """Parse a column of versions. Raise ValueError if one is malformed or might be too large."""
     if not all(map(bytes.isdigit, raw)) or len(max(raw, key=len)) > 18:
         raise ValueError("unusual")
     return list(map(int, raw))
 
 
 def _rows(columns: Mapping[str, Sequence[str]]) -> Iterator[dict[str, str]]:
-    """Each entry's headers; without any, a new dictionary as often as one is wanted."""
+    """Iterate over each entry's headers, or endlessly over new empty dictionaries if there are none."""
     if not columns:
         return iter(dict, None)
     return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
@@ -706,10 +709,10 @@ def _uuid(text: str) -> uuid.UUID:
 
 
 def _time(texts: dict[str, str], name: str) -> datetime | None:
-    """Take a time out of the fields.
+    """Remove and parse a timestamp field.
 
     Raises:
-        UndecodableEntry: it is none.
+        UndecodableEntry: The value is malformed or has no time zone.
     """
     text = texts.pop(name, None)
     if text is None:
@@ -723,15 +726,15 @@ def _time(texts: dict[str, str], name: str) -> datetime | None:
     return found
 
 
-#: Fields that are no headers and have no attribute either.
+#: Fields that become neither headers nor text attributes.
 _UNHEARD: Final = frozenset([b"data", b"batch", b"specversion"])
 
 
 def _texts(fields: Mapping[bytes, bytes]) -> dict[str, str]:
-    """The fields that are text, by name; all at once, since most are in order.
+    """Decode the text fields. They are validated in bulk first, because most entries are valid.
 
     Raises:
-        UndecodableEntry: one is not.
+        UndecodableEntry: A field is invalid.
     """
     try:
         texts = {name.decode(): raw.decode() for name, raw in fields.items() if name not in _UNHEARD}
@@ -764,7 +767,7 @@ def _attributes_first(field: tuple[bytes, bytes]) -> int:
 
 
 def _instants(ids: Sequence[uuid.UUID]) -> Sequence[datetime | None]:
-    """`_instant` of many; an error of msgspec's, or ValueError: one is after the year 9999."""
+    """Apply `_instant` in bulk. May raise a msgspec error or ValueError for a timestamp after the year 9999."""
     seconds = [(bits >> 80) / 1000 for bits in map(_BITS, ids) if bits >> 76 & 15 == 7 and bits >> 62 & 3 == 2]
     if len(seconds) < len(ids):
         return list(map(_instant, ids))
@@ -777,7 +780,7 @@ _BITS: Final = attrgetter("int")
 def _instant(event_id: uuid.UUID) -> datetime | None:
     """The millisecond in a UUIDv7 (RFC 9562, section 5.7), or None for other versions."""
     bits = event_id.int
-    if bits >> 76 & 15 != 7 or bits >> 62 & 3 != 2:  # as `version` and `variant` tell
+    if bits >> 76 & 15 != 7 or bits >> 62 & 3 != 2:  # the version and variant bits
         return None
     try:
         return datetime.fromtimestamp((bits >> 80) / 1000, UTC)

@@ -1,41 +1,42 @@
-"""The errors of both packages. One root; each error carries its data and says whether trying again can help.
+"""Exceptions of both packages. They share one base class, carry their data and declare whether to retry.
 
-Foreign errors (psycopg, SQLAlchemy, redis) are translated where they are met: by SQLSTATE or by the error code that a
-Redis reply starts with, never by the text of a message. The cause is always kept as ``__cause__``.
+Errors from psycopg, SQLAlchemy and redis are translated where they occur, by SQLSTATE or Redis error code and never by
+message text. The original is kept as ``__cause__``.
 """
 
 from __future__ import annotations
 
 
 class OutboxError(Exception):
-    """Root of all errors raised by `outbox` and `consumer`."""
+    """Base class of all errors raised by `outbox` and `consumer`."""
 
-    #: Whether the same call may succeed later without anybody changing anything.
+    #: Whether a retry may succeed without intervention.
     retryable = False
 
 
 class SettingsError(OutboxError):
-    """A setting is missing, malformed or contradicts another; nothing was started.
+    """A setting is missing, malformed or conflicts with another. Nothing was started.
 
-    To do: set the variable that the message names, or give it as an argument; the rule stands beside it.
+    To do: correct the variable or argument according to the rule in the message.
     """
 
 
 class NotStarted(OutboxError):
-    """A command that is to be strict found something dangerous; nothing was started. Says what, and what to do.
+    """A startup check found a dangerous condition in strict mode. Nothing was started.
 
-    To do: what the message says; `outbox doctor` and `consumer doctor` show all of it. Without ``--strict`` it is a warning.
+    To do: apply the remedy in the message. `outbox doctor` and `consumer doctor` list all findings. Without
+    ``--strict``, this is only a warning.
     """
 
 
 class InvalidEvent(OutboxError, ValueError):
-    """An event breaks a rule and was refused before any SQL: the caller's transaction is untouched.
+    """An event failed validation before any SQL ran. The caller's transaction is unaffected.
 
-    To do: correct the field where the event is made. The same event is refused again.
+    To do: correct the field in the code that creates the event. Retrying does not help.
 
     Attributes:
-        field: the event's field, with the path inside a payload (``payload.items[2].price``).
-        rule: what the field must satisfy.
+        field: The invalid field, or a path within the payload (``payload.items[2].price``).
+        rule: The violated rule.
     """
 
     def __init__(self, field: str, rule: str) -> None:
@@ -45,13 +46,13 @@ class InvalidEvent(OutboxError, ValueError):
 
 
 class InvalidKey(OutboxError, ValueError):
-    """A scope or key of `consumer.first_time` breaks its rule and was refused before any SQL.
+    """A scope or key passed to `consumer.first_time` failed validation before any SQL ran.
 
-    To do: shorten or clean the key before the call, or hash what it is made of.
+    To do: shorten, sanitize or hash the key before the call.
 
     Attributes:
         field: ``scope`` or ``key``.
-        rule: what it must satisfy.
+        rule: The violated rule.
     """
 
     def __init__(self, field: str, rule: str) -> None:
@@ -61,21 +62,20 @@ class InvalidKey(OutboxError, ValueError):
 
 
 class NoTransaction(OutboxError):
-    """The connection is in autocommit mode: what is recorded would not be part of the business transaction.
+    """The connection is in autocommit mode, so the write would not be part of the business transaction.
 
-    To do: begin a transaction, and record in it what belongs to it.
+    To do: begin a transaction and record the events in it.
     """
 
 
 class UndecodableEntry(OutboxError):
-    """An entry of a stream is not an event: a field is missing or malformed.
+    """A stream entry has a missing or malformed field. It is dead-lettered with the reason ``undecodable``.
 
-    To do: it is a dead letter of the reason ``undecodable``. Something else writes to the stream, or what wrote it does not keep to
-    the format: see docs/reference/wire.md.
+    To do: find the client that wrote the entry, and stop it or correct its format. See docs/reference/wire.md.
 
     Attributes:
-        field: the wire field.
-        rule: what the field must satisfy.
+        field: The wire field.
+        rule: The violated rule.
     """
 
     def __init__(self, field: str, rule: str) -> None:
@@ -85,13 +85,14 @@ class UndecodableEntry(OutboxError):
 
 
 class PayloadMismatch(OutboxError):
-    """A payload is not of the type that the handler's annotation asks for. Never quotes the value.
+    """A payload does not match the handler's type annotation. The message never includes the value.
 
-    To do: it is a dead letter of the reason ``payload``. Correct the type in the handler, and requeue it; or the producer.
+    To do: the event is dead-lettered with the reason ``payload``. Correct the annotation and requeue the event, or fix
+    the producer.
 
     Attributes:
-        field: path in the payload (``payload.items[2].price``).
-        rule: what it must satisfy.
+        field: Path within the payload (``payload.items[2].price``).
+        rule: The violated rule.
     """
 
     def __init__(self, field: str, rule: str) -> None:
@@ -101,12 +102,12 @@ class PayloadMismatch(OutboxError):
 
 
 class TransportError(OutboxError):
-    """The transport (Redis, Valkey) did not do what was asked. Never the fault of an event.
+    """A Redis or Valkey operation failed. The failure is never attributed to an event.
 
-    To do: look at the server, by the code. Relay and consumers go on by themselves once it works.
+    To do: diagnose the server using the error code. The relay and consumers resume automatically once it recovers.
 
     Attributes:
-        code: the error's code as the server names it (``OOM``, ``READONLY``, …), or the client error's class.
+        code: The server's error code (``OOM``, ``READONLY``, …) or the client exception's class name.
     """
 
     retryable = True
@@ -117,31 +118,32 @@ class TransportError(OutboxError):
 
 
 class TransportUnavailable(TransportError):
-    """The server cannot be reached or cannot work now: refused, timed out, loading, read-only, failing over.
+    """The server is unavailable: it refused the connection, timed out, or is loading, read-only or failing over.
 
-    To do: nothing, when it comes back: relay and consumers try again until then.
+    To do: nothing if the outage is temporary. The relay and consumers retry until the server recovers.
     """
 
 
 class NotYetSafe(TransportUnavailable):
-    """What was published is in the stream, but not yet at as many replicas or on disk as was asked for (OUTBOX_WAIT_…).
+    """Published entries are in the stream, but not yet replicated or persisted as OUTBOX_WAIT_… requires.
 
-    To do: nothing, when the replicas come back; else look at them, or ask for fewer.
+    To do: nothing if the replicas recover. Otherwise repair them or require fewer.
     """
 
 
 class StreamUnusable(TransportError):
-    """One stream cannot be used (its key holds another type, …); the others can.
+    """A stream is unusable, for example because its key has the wrong type. Other streams are unaffected.
 
-    To do: look at the key that the message names (``TYPE``, ``DEL`` when it is nobody's): the relay then fills the stream again.
+    To do: inspect the key named in the message with ``TYPE``, and ``DEL`` it if no application needs it. The relay then
+    republishes the stream.
     """
 
 
 class TooLarge(StreamUnusable):
-    """A batch has more bytes than Redis takes at once, 512 MB unless its ``proto-max-bulk-len`` says otherwise.
+    """A batch exceeds the Redis ``proto-max-bulk-len`` limit, 512 MB by default.
 
-    To do: ``CONFIG SET proto-max-bulk-len 512mb``, and the same in its configuration file; the stream goes on within a minute. Where a
-    single event is that large, delete it from the outbox. ``OUTBOX_BATCH_BYTES`` keeps the batches to come smaller.
+    To do: run ``CONFIG SET proto-max-bulk-len 512mb`` and update the configuration file. The stream resumes within a
+    minute. If a single event is that large, delete it from the outbox. ``OUTBOX_BATCH_BYTES`` limits future batches.
     """
 
     def __init__(self, message: str) -> None:
@@ -149,10 +151,10 @@ class TooLarge(StreamUnusable):
 
 
 class OtherOutbox(StreamUnusable):
-    """A stream is filled by another outbox: one whose tables were made at another time, in a database of its own.
+    """The stream belongs to another outbox, whose tables were created separately in another database.
 
-    To do: give one of the two topics, or an ``OUTBOX_KEY_PREFIX``, of its own (its consumers need the same). If this database is to
-    take the other one's place, run ``outbox new-epoch``.
+    To do: give each outbox and its consumers distinct topics or a distinct ``OUTBOX_KEY_PREFIX``. If this database
+    replaces the other, run ``outbox new-epoch``.
     """
 
     def __init__(self) -> None:
@@ -164,20 +166,20 @@ class OtherOutbox(StreamUnusable):
 
 
 class GroupLost(TransportError):
-    """The consumer group or its stream is gone (FLUSHALL, DEL, XGROUP DESTROY); it is to be made again at 0.
+    """The consumer group or its stream was deleted (FLUSHALL, DEL, XGROUP DESTROY) and must be recreated at ID 0.
 
-    To do: nothing: the consumer makes it again, and recognises what it has done.
+    To do: nothing. The consumer recreates the group and skips the events it has already processed.
     """
 
 
 class StaleRelay(OutboxError):
-    """A stream is in a later epoch than this relay's database: this relay's PostgreSQL is not the current one.
+    """A stream has a later epoch than this relay's database, which is therefore not the active publisher.
 
-    To do: what the message says: point the relay at the database that is current, or make this one current.
+    To do: point the relay at the active database, or make this one active with ``outbox new-epoch``.
 
     Attributes:
-        stream: the stream.
-        epoch: the stream's epoch.
+        stream: The stream name.
+        epoch: The stream's epoch.
     """
 
     retryable = True  # a failover may still be under way
@@ -194,18 +196,18 @@ class StaleRelay(OutboxError):
 
 
 class AlreadySealed(OutboxError):
-    """Another relay sealed this batch number first, or a pooler turned to another server; this one stands by and reads anew.
+    """Another relay sealed this batch number first, or a pooler switched servers.
 
-    To do: nothing.
+    To do: nothing. This relay stands by and reloads its state.
     """
 
     retryable = True
 
 
 class DatabaseUnavailable(OutboxError):
-    """A consumer's PostgreSQL cannot be reached or cannot work; nothing of the batch is known to be done. The caller keeps it, and runs it again.
+    """The consumer's database is unavailable. The batch's outcome is unknown, so the caller keeps and retries it.
 
-    To do: nothing where `Worker.run` runs, which tries again by itself. Who calls `Worker.run_once` calls it again after a pause.
+    To do: nothing with `Worker.run`, which retries automatically. Call `Worker.run_once` again after a delay.
     """
 
     retryable = True
@@ -219,21 +221,22 @@ class HandlerMisuse(OutboxError):
 
 
 class HandlerTimeout(OutboxError):
-    """A handler took longer than its ``timeout_seconds``; its work is rolled back.
+    """A handler exceeded its ``timeout_seconds``. Its work is rolled back.
 
-    To do: nothing, when it was an exception: it is tried again. Else raise its ``timeout_seconds``, or do less in it.
+    To do: nothing if this is rare, because the event is retried. Otherwise raise ``timeout_seconds`` or do less work in
+    the handler.
     """
 
 
 class Reject(OutboxError):
-    """Raised by a handler: this event can never be applied. It is put aside as a dead letter, without another try.
+    """Raised by a handler to dead-letter an event without retrying it.
 
-    To do: look at it with ``consumer dead show``; requeue it once the handler can apply it, or discard it.
+    To do: inspect the event with ``consumer dead show``. Requeue it once the handler can apply it, or discard it.
     """
 
 
 class SchemaError(OutboxError):
-    """The database's tables are missing or of another revision than this code.
+    """The tables are missing, or their revision is incompatible with this version.
 
-    To do: run ``outbox migrate`` or ``consumer migrate``, whichever the message names, with this version.
+    To do: run this version's ``outbox migrate`` or ``consumer migrate``, as named in the message.
     """

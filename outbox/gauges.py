@@ -1,8 +1,8 @@
-"""How the servers stand, as numbers, looked up when somebody wants to see them.
+"""Server state gauges, collected on demand.
 
-A look is made in a thread of its own, at most every five seconds, and nobody waits for it for longer than two: a server that hangs
-must not keep the numbers of the others away. What a server has not said by then is missing, never old; only where looks always take
-longer, as with very many streams, the one before is shown.
+Collection runs in a background thread at most every five seconds. A scrape waits at most two seconds, so a hung server
+does not block other metrics. Late values are omitted rather than served stale. If collection is consistently slow, as
+with very many streams, the previous result is served.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ _log = logging.getLogger(__name__)
 
 FRESH_SECONDS: Final = 5.0
 PATIENCE_SECONDS: Final = 2.0
-#: How long PostgreSQL may take for one answer.
+#: Timeout for each PostgreSQL request.
 _DATABASE_SECONDS: Final = 1.5
-#: For so long what a slow look has found may be shown.
+#: Maximum age at which the result of a slow collection is served.
 _SLOW_SECONDS: Final = 60.0
 
-#: By the name of a metric, and by the values of its labels.
+#: Values by metric name and label values.
 Series = dict[str, dict[tuple[str, ...], float]]
 
 
 @dataclass(slots=True)
 class Found:
-    """What a look has found.
+    """The result of one collection.
 
     Attributes:
-        series: see `outbox.metrics.METRICS`.
-        streams: all that there are; None: it is not known.
+        series: See `outbox.metrics.METRICS`.
+        streams: All existing streams, or None if unknown.
     """
 
     series: Series = field(default_factory=dict)
@@ -59,11 +59,12 @@ class _Look:
 
 
 class Gauges:
-    """Looks at the servers of a relay, or of a consumer.
+    """Collects gauges from the servers of a relay or consumer.
 
     Args:
-        settings: a `RelaySettings`: everything is looked at. Others (a consumer's): what its database has put aside.
-        consumer_schema: where the consumers' tables are.
+        settings: With `RelaySettings`, all gauges are collected. With consumer settings, only server availability, dead
+            letters and waiting events.
+        consumer_schema: Schema of the consumer tables.
     """
 
     def __init__(self, settings: Settings, consumer_schema: str) -> None:
@@ -74,7 +75,7 @@ class Gauges:
         self._problem = ""
 
     def latest(self) -> Found:
-        """What was found in the last five seconds, or is found now."""
+        """Return the cached result, refreshing it if it is older than five seconds."""
         with self._choosing:
             look, now = self._look, time.monotonic()
             if look is None or (look.done.is_set() and now >= look.began + FRESH_SECONDS):
@@ -91,7 +92,7 @@ class Gauges:
     def _run(self, look: _Look) -> None:
         problem = ""
         try:
-            # By itself and first: where PostgreSQL hangs, nobody would wait for what Redis says.
+            # Query Redis first, so that its result is available even if PostgreSQL hangs.
             look.up["redis"], share = operations.redis_memory(self._settings)
             if share is not None:
                 look.found = Found({"outbox_redis_memory_ratio": {(): share}})
@@ -117,7 +118,7 @@ def _relay(seen: operations.Overview) -> Found:
     status, series = seen.status, _aside(seen.aside)
 
     def add(name: str, labels: tuple[str, ...], value: float | None) -> None:
-        """Of the streams of a topic: all together."""
+        """Add to a series, summing across a topic's streams."""
         if value is not None:
             known = series.setdefault(name, {})
             known[labels] = known.get(labels, 0.0) + value
@@ -144,7 +145,7 @@ def _relay(seen: operations.Overview) -> Found:
             oldest("outbox_group_unacknowledged_seconds", labels, group.unacknowledged_seconds)
             if group.there:
                 add("outbox_group_pending_events", labels, group.pending)
-                if not is_queue(topic):  # which says when claims end, not when they began
+                if not is_queue(topic):  # queues record when claims expire, not when they began
                     oldest("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
     for queue in seen.queues or ():
         counts = dict(queue.counts) | {"orphaned": queue.orphaned}
@@ -161,7 +162,7 @@ def _relay(seen: operations.Overview) -> Found:
 
 
 def _aside(aside: operations.Aside) -> Series:
-    """By consumer and topic, lanes and side streams together."""
+    """Count dead letters and waiting events by consumer and topic, summing lanes and replay streams."""
     series: Series = {}
     for name, numbers in (("outbox_dead_letters", aside.dead), ("outbox_waiting_events", aside.waiting)):
         if numbers is not None:

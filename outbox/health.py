@@ -1,10 +1,10 @@
-"""Health that reflects progress: what each loop of a process last did, and what follows from it.
+"""Health checks based on the progress of each loop, rather than on process existence or server pings.
 
-A loop says when it gets on; nobody asks whether its process exists, or whether a server answers a PING. One that has nothing to do
-gets on, too: its rounds end. One that fails since a server is away *waits*: it tries again, and a restart would not help. One that says
-nothing for too long *stands still*: in a statement, at a lock, at a dead connection, in a handler.
+Each loop records heartbeats, even when idle. A loop that is retrying during an outage has the status ``waits``; a
+restart would not help it. A loop without a recent heartbeat is stalled (``stands still``), for example on a statement,
+a lock, a dead connection or a handler.
 
-What it says is kept in memory, written without a lock, that another process may read (see `consumer.notes`).
+Heartbeats are written without locking to memory that another process may read (see `consumer.notes`).
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import Final, Literal
 
 from outbox.errors import StaleRelay, TransportError
 
-#: Bytes of a pulse in memory.
+#: Size of a heartbeat record.
 PULSE_BYTES: Final = 512
-#: Where its parts are: four times by `time.monotonic`, a flag, and two texts with their length before them.
+#: Field offsets: four `time.monotonic` timestamps, a flag and two length-prefixed strings.
 _PROGRESS, _TRIED, _SINCE, _UNTIL, _STOPS, _WAITS, _AT = 0, 8, 16, 24, 32, 33, 272
 _TEXT_BYTES: Final = 230
 
@@ -28,14 +28,14 @@ Status = Literal["ok", "waits", "stands still"]
 
 @dataclass(frozen=True, slots=True)
 class Loop:
-    """How one loop is.
+    """The health of one loop.
 
     Attributes:
         name: ``relay``, ``worker-0``, …
-        status: ``ok``: it makes progress, or has nothing to do; ``waits``: for a server that is away, or for its end;
-            ``stands still``: it has said nothing for too long.
-        seconds: since it last got on.
-        why: what it waits for, or is in; may be empty.
+        status: ``ok`` if progressing or idle; ``waits`` if starting, stopping or waiting for a server; ``stands still``
+            if stalled.
+        seconds: Time since the last progress.
+        why: The reason for waiting, or the current operation. May be empty.
     """
 
     name: str
@@ -45,62 +45,62 @@ class Loop:
 
 
 class Pulse:
-    """What one loop says of itself.
+    """The heartbeat of one loop.
 
     Args:
-        memory: `PULSE_BYTES` of zeros, or what another one has left; default: memory of its own.
+        memory: A buffer of `PULSE_BYTES`, zeroed or left by a previous loop. Defaults to a private buffer.
     """
 
     def __init__(self, memory: memoryview | None = None) -> None:
         self._memory = memoryview(bytearray(PULSE_BYTES)) if memory is None else memory
 
-    # --- the loop writes ---
+    # --- writing ---
 
     def begin(self) -> None:
-        """From now on it is to get on; for one that takes the place of another, the time since the last progress goes on."""
+        """Start tracking progress. A replacement loop inherits its predecessor's last progress time."""
         self._memory[_STOPS] = 0
         self.out()
         if not self._time(_PROGRESS):
             self.step()
 
     def beat(self) -> None:
-        """A round has ended, and nothing is in the way."""
+        """Record a successful iteration and clear the waiting state."""
         self.step()
         self._memory[_WAITS] = 0
 
     def step(self) -> None:
-        """Something within a round is done."""
+        """Record progress within an iteration."""
         struct.pack_into("d", self._memory, _PROGRESS, time.monotonic())
 
     def waits(self, why: str) -> None:
-        """It has tried, and will try again; to be said after each try, until `beat`."""
+        """Record a failed attempt that will be retried. Call after every attempt until the next `beat`."""
         struct.pack_into("d", self._memory, _TRIED, time.monotonic())
         self._write(_WAITS, why)
 
     def into(self, what: str, may_take_seconds: float) -> None:
-        """It goes into something, which may take so long without a word, or as long as anything else."""
+        """Enter an operation that may run for `may_take_seconds` or the stall timeout, whichever is longer."""
         now = time.monotonic()
         struct.pack_into("dd", self._memory, _SINCE, now, now + may_take_seconds)
         self._write(_AT, what)
 
     def out(self) -> None:
-        """It is out of that."""
+        """Leave the operation entered with `into`."""
         self._memory[_AT] = 0
         struct.pack_into("d", self._memory, _UNTIL, 0.0)
 
     def stops(self) -> None:
-        """It was asked to end; safe in a signal handler."""
+        """Record a shutdown request. Safe in a signal handler."""
         self._memory[_STOPS] = 1
 
-    # --- others read ---
+    # --- reading ---
 
     def look(self, name: str, standstill_seconds: float) -> Loop:
-        """How the loop is, which is called `name` and stands still when it says nothing for so long."""
+        """Return the loop's health, using `standstill_seconds` as the stall timeout."""
         now, progress, waits = time.monotonic(), self._time(_PROGRESS), self._read(_WAITS)
         if not progress:
             return Loop(name, "waits", 0.0, "it has not begun yet")
         seconds = max(0.0, now - progress)
-        if self._memory[_STOPS]:  # whoever has asked it knows how long that may take
+        if self._memory[_STOPS]:  # the requester is responsible for the shutdown deadline
             return Loop(name, "waits", seconds, "it was asked to stop")
         at = f"in {what} for {now - self._time(_SINCE):.0f} s" if (what := self._read(_AT)) else ""
         if now > max(max(progress, self._time(_TRIED)) + standstill_seconds, self._time(_UNTIL)):
@@ -121,23 +121,23 @@ class Pulse:
 
 
 class Health:
-    """How the loops of one command are.
+    """The health of all loops of one command.
 
     Args:
-        pulses: by the loops' names.
-        standstill_seconds: after how long without a word a loop stands still.
+        pulses: Heartbeats by loop name.
+        standstill_seconds: Time without a heartbeat after which a loop is stalled.
     """
 
     def __init__(self, pulses: Mapping[str, Pulse], standstill_seconds: float) -> None:
         self._pulses, self._standstill_seconds = pulses, standstill_seconds
 
     def loops(self) -> list[Loop]:
-        """Each of them, as it is now."""
+        """Return the current health of each loop."""
         return [pulse.look(name, self._standstill_seconds) for name, pulse in self._pulses.items()]
 
 
 def reason(error: BaseException) -> str:
-    """What a loop that met this error waits for. Without addresses or data, which the log has."""
+    """Describe why a loop is waiting after this error. Addresses and data are left to the log."""
     if isinstance(error, TransportError):
         return f"Redis is away or refuses: {error.code}"
     if isinstance(error, StaleRelay):

@@ -1,8 +1,8 @@
-"""Jobs that need no transaction, and what became of a job.
+"""Non-transactional enqueueing and job status lookup.
 
-`enqueue` is the second choice. It writes to Redis and nowhere else: the job may be there although your transaction was rolled back, or
-be missing although it was committed; what Redis loses is lost, and no replay brings it back. `outbox.record` costs an INSERT and has
-none of this. What is left for `enqueue` is work that follows from no transaction and may be missed once: warming a cache, say.
+Prefer `outbox.record`, which costs one INSERT. `enqueue` writes only to Redis, so a job may exist after your
+transaction rolls back or be missing after it commits, and a job that Redis loses cannot be replayed. Use it only for
+work that is independent of any transaction and may be lost, such as warming a cache.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ __all__ = ["JobState", "enqueue", "state"]
 
 
 def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -> list[bool]:
-    """Add jobs to their queues at once; see the module's head first. May be repeated when it fails: no job is added twice.
+    """Add jobs directly to their queues; see the module's caveats. Safe to retry: no job is added twice.
 
     Args:
-        redis: an address, as REDIS_URL, to connect to for this call; or a transport that you keep.
-        prefix: OUTBOX_KEY_PREFIX, with an address.
+        redis: A URL like REDIS_URL, to connect for this call only, or a transport owned by the caller.
+        prefix: The OUTBOX_KEY_PREFIX value. Used only with a URL.
 
     Returns:
-        For each job whether it was added; False: the queue knows a job of its id.
+        For each job, True if it was added, or False if the queue already has its ID.
 
     Raises:
-        InvalidEvent: a job is too large.
-        SettingsError: the address or the prefix is malformed.
-        TransportError: Redis did not do it, or has not said so; some may be in their queues.
+        InvalidEvent: A job is too large.
+        SettingsError: The URL or prefix is malformed.
+        TransportError: Redis failed or did not confirm. Some jobs may have been added.
     """
     for job in jobs:
         if not isinstance(job, Job):
@@ -47,16 +47,17 @@ def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -
 
 
 def state(redis: str | ListTransport | Router, queue: str, job_id: uuid.UUID, *, prefix: str = "") -> JobState | None:
-    """What Redis knows of a job; None: nothing. It is on its way there, ended long ago, or is lost: of a job that was recorded the
-    outbox and the consumer's ledger know in any case.
+    """Return a job's state in Redis, or None if it is unpublished, finished long ago or lost.
+
+    For recorded jobs, the outbox and the consumer's ledger are authoritative.
 
     Args:
-        redis, prefix: as `enqueue`.
+        redis, prefix: See `enqueue`.
 
     Raises:
-        InvalidEvent: no queue can have that name.
-        SettingsError: the address or the prefix is malformed.
-        TransportError: Redis does not answer.
+        InvalidEvent: The queue name is invalid.
+        SettingsError: The URL or prefix is malformed.
+        TransportError: Redis is unavailable.
     """
     with _lists(redis, prefix) as lists:
         return lists.job(check_queue(queue), job_id)

@@ -1,4 +1,4 @@
-"""Logging of both commands: one line a record on standard error, as text or as a JSON object. No line has a password in it."""
+"""Logging for both CLIs: one text or JSON line per record on standard error, with passwords redacted."""
 
 from __future__ import annotations
 
@@ -27,30 +27,32 @@ _log = logging.getLogger("outbox")
 
 
 class LogFormat(enum.StrEnum):
-    """How a line of the log is written."""
+    """The log output format."""
 
     TEXT = "text"
     JSON = "json"
 
 
-#: What every record has; what else there is was given as ``extra``.
+#: Standard record attributes. Any others were passed as ``extra``.
 _ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-#: Characters of a traceback that are kept at its beginning and at its end: an error may quote a whole payload, at each try.
+#: Characters kept at each end of a traceback. An error may quote an entire payload on every attempt.
 _KEPT: Final = 10_000
 
 
 class PlainFormatter(logging.Formatter):
-    """Python's, without passwords. Errors may quote strangers: nothing in a record is a command to a terminal, and all lines after the
-    first are indented, so that none looks like another record."""
+    """Redacts passwords and neutralizes terminal control characters, because errors may quote untrusted input.
+
+    Continuation lines are indented so that they cannot pass for separate records.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         return "\n  ".join(map(plain, _shortened(redact(super().format(record))).split("\n")))
 
 
 class TextFormatter(PlainFormatter):
-    """Puts the action, where a record has one, at the end of its line: to find it by, whatever the message says."""
+    """Appends the record's action, if any, as a stable search key."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         action = getattr(record, "action", None)
@@ -58,8 +60,11 @@ class TextFormatter(PlainFormatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a record: ``time`` (RFC 3339, UTC), ``level``, ``logger``, ``message``, ``process``, ``thread``, then what the
-    record was given as ``extra``, such as ``action`` and ids, and with an error ``exception``, its traceback."""
+    """Formats each record as a JSON object.
+
+    The fields are ``time`` (RFC 3339, UTC), ``level``, ``logger``, ``message``, ``process``, ``thread``, any ``extra``
+    fields such as ``action`` and IDs, and ``exception`` for a traceback.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
@@ -82,13 +87,13 @@ class JsonFormatter(logging.Formatter):
 
 
 def _shortened(text: str) -> str:
-    """Without the middle of what is too long; passwords must be out already, or half of one might stay."""
+    """Cut the middle out of a long text. Redact first, or part of a password could remain."""
     left_out = len(text) - 2 * _KEPT
     return text if left_out <= 0 else f"{text[:_KEPT]}\n[{left_out:,} characters left out]\n{text[-_KEPT:]}"
 
 
 def _plain(value: object) -> object:
-    """The value as JSON has it; what has no place there as text."""
+    """Convert a value to JSON types, falling back to its string form."""
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, Mapping):
@@ -100,18 +105,20 @@ def _plain(value: object) -> object:
     return redact(str(value)).encode(errors="backslashreplace").decode()
 
 
-#: How long a line may wait for those of other processes.
+#: Maximum wait for the inter-process log lock.
 _TURN_SECONDS: Final = 2.0
 
 
 class _InTurn(logging.StreamHandler[TextIO]):
-    """Of several processes one writes at a time: others would write into the middle of a long line while the reader is slow. The
-    lock is the system's, and so ends with the process that has it."""
+    """Serializes writes across processes, because long lines interleave when the reader is slow.
+
+    The operating system releases the lock if its holder exits.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._patience_seconds = _TURN_SECONDS
-        if sys.platform == "linux":  # a container may have no place for files
+        if sys.platform == "linux":  # a container may have no writable file system
             self._turn: int | IO[bytes] = os.memfd_create("log")
         else:
             self._turn = tempfile.TemporaryFile()  # noqa: SIM115 - it is open for as long as we log
@@ -125,8 +132,10 @@ class _InTurn(logging.StreamHandler[TextIO]):
                 fcntl.lockf(self._turn, fcntl.LOCK_UN)
 
     def _take_turn(self) -> None:
-        """Lines that mix are better than work that stands still or ends: another process may be frozen with the lock, and a handler of
-        events may have closed it with every other file."""
+        """Try to acquire the lock. Interleaved lines are preferable to a stall or a crash.
+
+        A frozen process may hold the lock, or an event handler may have closed its file descriptor.
+        """
         until = time.monotonic() + self._patience_seconds
         while True:
             try:
@@ -146,16 +155,16 @@ class _InTurn(logging.StreamHandler[TextIO]):
 def configure_logging(
     level: str, form: LogFormat = LogFormat.TEXT, *, processes: int = 1, threads: int = 1, again: bool = False
 ) -> None:
-    """Log to standard error, one line a record.
+    """Log to standard error, one line per record.
 
     Args:
-        level: of our own records, ``debug``, ``info``, ``warning`` or ``error``; others' are shown from ``info`` on.
-        processes, threads: how many write, these processes being forked from this one: a line of text says which, if it is not the
-            only one.
-        again: instead of what was set up before.
+        level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``.
+        processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
+            identify the writer.
+        again: Replace the existing configuration.
 
     Raises:
-        typer.BadParameter: there is no such level.
+        typer.BadParameter: The level is unknown.
     """
     numeric = logging.getLevelNamesMapping().get(level.upper())
     if numeric is None:
@@ -167,12 +176,12 @@ def configure_logging(
     logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=again)
     for name in ("outbox", "consumer"):
         logging.getLogger(name).setLevel(numeric)
-    # Of a connection that is lost it shows fifty lines of where it noticed; ours is one, and says what follows.
+    # The pool logs a long traceback for a lost connection, which is already reported in one line.
     logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)
 
 
 def print_error(text: str) -> None:
-    """Print what ends a command, without passwords: a line, and a JSON object where the log consists of such."""
+    """Print a fatal error on one line with passwords redacted, as JSON if that is the log format."""
     if _is_json():
         _log.critical("%s", text, extra={"action": "ended"})
     else:
@@ -180,11 +189,10 @@ def print_error(text: str) -> None:
 
 
 def print_exception(error: BaseException, what: str = "") -> None:
-    """Print the traceback of an error that nobody has caught, as Python does, but without passwords, and where the log consists of JSON
-    objects as one of them.
+    """Print an uncaught exception's traceback with passwords redacted, as JSON if that is the log format.
 
     Args:
-        what: a line before it.
+        what: A line to print before the traceback.
     """
     if _is_json():
         _log.critical("%s", what or "an error that nobody has caught", exc_info=error, extra={"action": "crashed"})
@@ -197,8 +205,7 @@ def _is_json() -> bool:
 
 
 def guard_standard_error() -> None:
-    """Have no password written there by what is no line of the log: errors that end a thread, and records where no logging is set
-    up."""
+    """Redact passwords from uncaught thread exceptions and from records emitted without logging configured."""
 
     def thread_ended(ended: threading.ExceptHookArgs) -> None:
         if ended.exc_value is not None and ended.exc_type is not SystemExit:

@@ -1,9 +1,9 @@
-"""Prometheus metrics of relays and consumers: an observer that counts what they measure, and shows how the servers stand.
+"""Prometheus metrics for relays, consumers and server state.
 
-`METRICS` is all there is; the reference in docs/ is made of it.
+`METRICS` defines every metric, and the reference documentation is generated from it.
 
-However many streams and topics there are, a label has `MOST` values; what comes after them is taken together as ``other``. Nothing is
-labelled with an id, or with the name of a process, so that restarts make no new series; and what is gone disappears.
+Each label has at most `MOST` values; further values are aggregated as ``other``. Labels never contain IDs or process
+names, so restarts create no new series. Series of deleted streams are removed.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ try:
 except ImportError as error:
     raise ImportError("metrics need prometheus-client: pip install '/path/to/outbox-consumer[metrics]'") from error
 
-#: Values that one label may have.
+#: Maximum number of values per label.
 MOST: Final = 200
 OTHER: Final = "other"
-#: How long a stream may be missing among those that there are, since it was published to just now.
+#: Grace period in which a recently used stream may be missing from the stream list.
 _NEW_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric as Prometheus shows it.
+    """The definition of a Prometheus metric.
 
     Attributes:
-        unit: of its value. What is taken together as ``other`` is the sum, of ``seconds`` and ``0 or 1`` the largest.
-        of: who shows it: a ``relay``, a ``consumer``, ``both``; or every relay the same, about the ``state`` of the servers.
+        unit: Unit of the value. ``other`` aggregates by maximum for ``seconds`` and ``0 or 1``, otherwise by sum.
+        of: The exporter: ``relay``, ``consumer``, ``both``, or ``state`` for server state that all relays report.
     """
 
     name: str
@@ -139,24 +139,25 @@ METRICS: Final = tuple(Metric(*row) for row in (
     ("outbox_relays", "gauge", (), "relays", "state",
      "Relays that are connected to the database; missing behind a pooler."),
 ))  # fmt: skip
-#: Every outcome of `consumer.process.Outcome` that somebody may want to be told of the first time it comes.
+#: Outcomes whose counters start at zero, so that alerts detect the first occurrence.
 _OUTCOMES: Final = ("applied", "duplicate", "retry", "dead")
 
 
 class Metrics(Collector):
-    """Counts what relays and workers measure, and shows it to Prometheus: ``Relay(settings, observer=Metrics(settings))``. One may
-    observe several of them.
+    """An observer that exports measurements to Prometheus: ``Relay(settings, observer=Metrics(settings))``.
+
+    One instance may observe several relays and workers.
 
     Args:
-        settings: of the relay or the consumer, whose servers are looked at when somebody wants to see the metrics; None: none are.
-        consumer_schema: where the consumers' tables are; default: where a consumer's settings say, else ``public``.
-        registry: a registry of yours that it becomes a part of; default: one of its own.
+        settings: Relay or consumer settings, whose servers are queried on scrape. None disables server gauges.
+        consumer_schema: Schema of the consumer tables. Defaults to that of the consumer settings, or ``public``.
+        registry: The registry to register with. Defaults to a private one.
 
     Attributes:
-        health: of the loops whose progress is shown; to be set, where there are such.
+        health: Set this to export loop progress.
 
     Raises:
-        ValueError: the registry has one already.
+        ValueError: The registry already contains these metrics.
     """
 
     def __init__(
@@ -173,8 +174,8 @@ class Metrics(Collector):
         self._counting = threading.Lock()
         self._series: Series = {"outbox_build_info": {(_version(),): 1.0}}
         self._durations: dict[str, dict[tuple[str, ...], Durations]] = {}
-        self._names: dict[str, set[str]] = {}  # by label: the values that are shown
-        self._heard: dict[str, float] = {}  # streams, and when we last did something with them
+        self._names: dict[str, set[str]] = {}  # exported values by label
+        self._heard: dict[str, float] = {}  # time of the last activity by stream
         if is_relay:
             self._set("outbox_relay_standing_by", (), 0)
             self._add("outbox_relay_sealed_events_total", (), 0)
@@ -182,15 +183,15 @@ class Metrics(Collector):
         self._registry.register(self)
 
     def render(self, accept: str | None = None) -> tuple[bytes, str]:
-        """All metrics of the registry, and their content type.
+        """Return the registry's encoded metrics and their content type.
 
         Args:
-            accept: the request's header, which says in which of Prometheus' formats it is wanted.
+            accept: The request's Accept header, which selects the exposition format.
         """
         encode, content_type = choose_encoder(accept or "")
         return encode(self._registry), content_type
 
-    # --- what is measured ---
+    # --- recording ---
 
     def __call__(self, measurement: Measurement) -> None:
         """Count a measurement."""
@@ -244,7 +245,7 @@ class Metrics(Collector):
         series[labels] = series.get(labels, _NONE) + took
 
     def _bounded(self, name: str, labels: tuple[str, ...]) -> tuple[str, ...]:
-        """The labels' values, or `OTHER` for those that are too many."""
+        """Return the label values, replacing those beyond the cardinality limit with `OTHER`."""
         shown = []
         for label, value in zip(_BY_NAME[name].labels, labels, strict=True):
             known = self._names.setdefault(label, set())
@@ -253,14 +254,14 @@ class Metrics(Collector):
             shown.append(value if value in known else OTHER)
         return tuple(shown)
 
-    # --- what is shown ---
+    # --- exporting ---
 
     def describe(self) -> Iterator[Family]:
-        """For a registry that wants to know the names beforehand, without a look at the servers."""
+        """Describe the metrics to the registry without querying the servers."""
         return map(_family, METRICS)
 
     def collect(self) -> Iterator[Family]:
-        """For the registry: every metric that has something to show."""
+        """Yield every metric that has samples."""
         found = self._gauges.latest() if self._gauges else Found()
         loops = self.health.loops() if self.health else ()
         progress: Series = {
@@ -283,7 +284,7 @@ class Metrics(Collector):
                 yield family
 
     def _forget(self, found: Found) -> None:
-        """Forget streams that are gone, and make room for other values of labels."""
+        """Drop the series of deleted streams and release unused label values."""
         if found.streams is not None:
             late = time.monotonic() - _NEW_SECONDS
             gone = {stream for stream, heard in self._heard.items() if heard < late} - found.streams
@@ -299,7 +300,7 @@ class Metrics(Collector):
         self._names = {label: known & there.get(label, set()) for label, known in self._names.items()}
 
     def _together(self, name: str, values: Mapping[tuple[str, ...], float]) -> dict[tuple[str, ...], float]:
-        """With what is too much taken together."""
+        """Aggregate the series beyond the cardinality limit under `OTHER`."""
         shown: dict[tuple[str, ...], float] = {}
         largest = _BY_NAME[name].unit in ("seconds", "0 or 1")
         for raw, value in values.items():

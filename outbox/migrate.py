@@ -1,4 +1,4 @@
-"""Our tables as a step of your own migrations: Alembic's, Django's, or whatever has a connection."""
+"""Run the schema migrations from an application's own migrations, such as Alembic's or Django's."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from outbox.transaction import Caller, connection_of
 
 
 def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") -> None:
-    """Bring our tables to this version in the transaction of `session`; those that are there already stay as they are.
+    """Create or upgrade the tables in the transaction of `session`. Up-to-date tables are unchanged.
 
-    It waits for whoever holds a table, and others then wait behind it: where the tables are in use, set ``lock_timeout`` first
-    (or use `outbox migrate`, which tries again).
+    While this waits for a table lock, other sessions queue behind it. If the tables are in use, set ``lock_timeout``
+    first, or use `outbox migrate`, which retries.
 
     Args:
-        session: what `outbox.record` takes, as Alembic's ``op.get_bind()`` or the ``connection`` of Django's schema editor.
-        branches: ``outbox`` for who records events, ``consumer`` for who handles them; neither: both.
-        schema: where the tables are, or are to be.
+        session: Anything `outbox.record` accepts, such as Alembic's ``op.get_bind()`` or the ``connection`` of Django's
+            schema editor.
+        branches: ``outbox`` for producers, ``consumer`` for consumers. Defaults to both.
+        schema: Schema of the tables.
 
     Raises:
-        NoTransaction: the connection commits every statement by itself.
-        SettingsError: `schema` is not a name that can be used, or PostgreSQL is too old.
+        NoTransaction: The connection is in autocommit mode.
+        SettingsError: The schema name is invalid, or PostgreSQL is too old.
     """
     connection = connection_of(session, "migrate")
     schemas.check_server(int(_execute(connection, "SHOW server_version_num")[0][0]))
@@ -45,6 +46,6 @@ def _execute(connection: Connection | psycopg.Connection[Any], statement: str, r
     done: Any
     if isinstance(connection, psycopg.Connection):
         done = connection.cursor(row_factory=tuple_row).execute(statement.encode())
-    else:  # any driver: hence one statement at a time, and no sign in them has a meaning
+    else:  # portable across drivers: one statement at a time, without placeholder parsing
         done = connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
     return [tuple(row) for row in done.fetchall()] if rows else None

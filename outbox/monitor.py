@@ -1,10 +1,10 @@
-"""The small HTTP server of ``outbox relay`` and ``consumer run``: ``/livez``, ``/readyz`` and ``/metrics``.
+"""The HTTP server of ``outbox relay`` and ``consumer run``: ``/livez``, ``/readyz`` and ``/metrics``.
 
-It must answer while everything else hangs, and nothing that somebody sends may hold it or the work: each connection has a thread of
-its own and a few seconds, and when there are too many, the oldest makes room for the newest.
+It must respond while the rest of the process hangs, and no client may block it or event processing. Each connection has
+its own thread and a short timeout. At the connection limit, the oldest is closed.
 
-Work does not depend on it. Where it cannot listen, since the port is taken (by the process before, maybe, which is ending), the log says
-so, and it is tried again until it can.
+Processing does not depend on this server. If the port is taken, for example by an exiting predecessor, the server logs
+a warning and keeps retrying.
 """
 
 from __future__ import annotations
@@ -34,30 +34,30 @@ _log = logging.getLogger(__name__)
 
 
 class Metrics(Protocol):
-    """What counts measurements, and shows them beside the progress of loops (see `outbox.metrics`)."""
+    """An observer that exports measurements and loop progress (see `outbox.metrics`)."""
 
     health: Health | None
 
     def __call__(self, measurement: Measurement, /) -> None: ...
 
     def render(self, accept: str | None, /) -> tuple[bytes, str]:
-        """The body of ``/metrics`` and its content type, as the request's Accept header (None: it has none) wants them."""
+        """Return the ``/metrics`` body and content type for the request's Accept header, if any."""
 
 
-#: How long a client may take for each piece of its request, and of our answer.
+#: Timeout for each socket read or write.
 _CLIENT_SECONDS: Final = 5.0
-#: Of a request so much is read: line and headers.
+#: Maximum combined size of the request line and headers.
 _REQUEST_BYTES: Final = 16_384
-#: Connections at a time.
+#: Maximum number of concurrent connections.
 _CONNECTIONS: Final = 64
-#: Pause until it is tried again to listen.
+#: Delay between attempts to bind the port.
 _AGAIN_SECONDS: Final = 5.0
 _NO_METRICS: Final = "no metrics: install them with pip install '/path/to/outbox-consumer[metrics]'\n"
 
 
 @contextmanager
 def monitored(settings: Settings, health: Health, metrics: Metrics | None = None) -> Iterator[None]:
-    """Answer at the settings' ``http_host`` and ``http_port`` while the block runs; without a port, do nothing."""
+    """Serve on ``http_host`` and ``http_port`` while the block runs. Does nothing if no port is set."""
     if settings.http_port is None:
         yield
         return
@@ -75,7 +75,7 @@ def monitored(settings: Settings, health: Health, metrics: Metrics | None = None
 
 
 def serve(host: str, port: int, health: Health, metrics: Metrics | None, ending: threading.Event) -> None:
-    """Answer until `ending` is set; however long it takes until that can begin."""
+    """Serve until `ending` is set, retrying indefinitely if the port cannot be bound."""
     if metrics:
         metrics.health = health
     told = ""
@@ -99,13 +99,13 @@ def serve(host: str, port: int, health: Health, metrics: Metrics | None, ending:
                 server.handle_request()
 
 
-#: What accepting ends with where the socket is closed, or its number is another file's.
+#: Errors from accept() when the socket was closed or its descriptor reused.
 _NOT_OURS: Final = (errno.EBADF, errno.ENOTSOCK, errno.EINVAL, errno.EOPNOTSUPP)
 _listening: Final = weakref.WeakSet["Server"]()
 
 
 def _disown() -> None:
-    """A process that a handler forks may outlive this one, and would keep the port without ever answering there."""
+    """Close listening sockets in a forked child, which could outlive the parent and keep the port bound."""
     for server in list(_listening):
         server.socket.close()
 
@@ -114,13 +114,13 @@ os.register_at_fork(after_in_child=_disown)
 
 
 class Server(ThreadingTCPServer):
-    """Listens from the moment it is made; 0: at any free port.
+    """Listens on construction. Port 0 selects a free port.
 
     Attributes:
-        is_lost: somebody has closed its socket, as a handler may that closes every file of the process.
+        is_lost: The socket was closed externally, e.g. by a handler that closes all file descriptors.
 
     Raises:
-        OSError: it cannot.
+        OSError: The address cannot be bound.
     """
 
     allow_reuse_address = True
@@ -142,18 +142,18 @@ class Server(ThreadingTCPServer):
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The bound port."""
         return int(self.server_address[1])
 
     def get_request(self) -> tuple[socket.socket, Any]:
         try:
             return super().get_request()
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # the connection stays, and we would turn in circles
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # the connection stays queued: avoid a busy loop
                 time.sleep(0.1)
             elif error.errno in _NOT_OURS:
                 self.is_lost = True
-                self.socket.detach()  # to close it would close what has its number now
+                self.socket.detach()  # the descriptor may now belong to another file, so do not close it
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -161,7 +161,7 @@ class Server(ThreadingTCPServer):
             if len(self._open) >= _CONNECTIONS:
                 oldest = self._open.pop(next(iter(self._open)))
                 with suppress(OSError):
-                    oldest.shutdown(socket.SHUT_RDWR)  # its thread sees the end
+                    oldest.shutdown(socket.SHUT_RDWR)  # its thread reads EOF
             self._open[id(request)] = request
         super().process_request(request, client_address)
 
@@ -175,7 +175,7 @@ class Server(ThreadingTCPServer):
 
 
 class _Beginning:
-    """What a client sends, as if it ended after so many bytes: a hundred headers of 64 kB on each connection would be gigabytes."""
+    """Truncates a request after `size` bytes. Otherwise each connection could buffer 100 headers of 64 kB."""
 
     def __init__(self, sent: BufferedIOBase, size: int) -> None:
         self._sent, self._left = sent, size
@@ -190,7 +190,7 @@ class _Beginning:
 
 
 class _Answer(BaseHTTPRequestHandler):
-    """Answers one request; HTTP/1.0, so that the connection ends with it."""
+    """Handles one request. Uses HTTP/1.0, so the connection closes afterwards."""
 
     server: Server
     timeout = _CLIENT_SECONDS
@@ -198,7 +198,7 @@ class _Answer(BaseHTTPRequestHandler):
 
     def setup(self) -> None:
         super().setup()
-        self.rfile = _Beginning(self.rfile, _REQUEST_BYTES)  # type: ignore[assignment]  # nothing else of it is called
+        self.rfile = _Beginning(self.rfile, _REQUEST_BYTES)  # type: ignore[assignment]  # duck-typed reader
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]

@@ -1,4 +1,4 @@
-"""What a person asks of the producer's side: how things stand, to forget a group that is gone, to go on with a database."""
+"""Administrative operations on the outbox: report status, drop a consumer group and start a new epoch."""
 
 from __future__ import annotations
 
@@ -22,37 +22,38 @@ from outbox.transport import Marker, Router, Transport
 from outbox.transport.base import GroupState, QueueState, StreamState, queue_of, side_stream, streams_of, topic_of
 
 T = TypeVar("T")
-_Part = tuple[str, int, int]  # a stream, and batches after one number up to another
+_Part = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
 
-#: Events that no relay has seen yet are counted up to so many: when somebody asks, when they are measured all the time, and in a side
-#: stream. A million take half a second.
+#: Counting limits for unsealed events on demand, unsealed events in monitoring, and replay stream entries. Counting a
+#: million events takes 0.5 s.
 _COUNTED, _MEASURED, _SIDE_COUNTED = 1_000_000, 100_000, 10_000
 _TRIES, _PAUSE_SECONDS = 20, 0.25
-#: Whoever asked for something within this is still there: consumers ask every 30 seconds at least.
+#: A group that polled within this period is active. Consumers poll at least every 30 seconds.
 _GONE_SECONDS = 60.0
-#: How long `status` waits for an answer of Redis, after which it asks no more; and of PostgreSQL, to one thing that it asks
-#: (about one stream, of which there may be thousands), after which it gives up.
+#: Per-request timeouts of `status`. After a Redis timeout it skips Redis; after a PostgreSQL timeout it fails.
 _REDIS_SECONDS, _DATABASE_SECONDS = 0.4, 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """How far a group is in a stream.
+    """A consumer group's progress in a stream.
 
     Attributes:
-        unacknowledged: events of batches after `acked_batch`, published or not: never too few, whatever Redis lost.
-        unacknowledged_seconds: since the oldest of them was sealed, as far as its batch is known.
-        undelivered: events that none of its consumers has read, counted from the sealed batches, since the server's own
-            ``lag`` is null or wrong after trims and deletions; None: it cannot be told just now.
-        pending: delivered and not acknowledged.
-        oldest_pending_seconds: age of the oldest of them in the stream; None: it has none, or is a queue.
-        acked_batch: up to here everything is acknowledged, as last written down by a relay.
-        still_seconds: since that last moved.
-        idle_seconds: since one of its consumers asked for something; None: it has none.
-        there: whether the server has the group; None: it was not asked.
-        dead: deliveries put aside as dead letters; None: the consumer's tables are in another database or schema.
-        waiting: delivered events that wait in the consumer's tables for another try, a handler or an earlier version; as `dead`.
-        orphaned: of a queue: pending jobs whose claim has ended or is lost; see `QueueStatus`. None: it has no group there.
+        unacknowledged: Events in batches after `acked_batch`, published or not. Never an undercount, even after data
+            loss in Redis.
+        unacknowledged_seconds: Time since the oldest of them was sealed, if its batch is known.
+        undelivered: Unread events, or None if unknown. Counted from sealed batches, because the server's ``lag`` is
+            null or wrong after trims and deletions.
+        pending: Events delivered but not acknowledged.
+        oldest_pending_seconds: Age of the oldest pending entry. None if there is none, and for queues.
+        acked_batch: The batch up to which all events are acknowledged, as last persisted by a relay.
+        still_seconds: Time since `acked_batch` advanced.
+        idle_seconds: Time since a member last polled. None if the group has no members.
+        there: Whether the group exists in Redis. None if Redis was not queried.
+        dead: Dead letters. None if the consumer tables are in another database or schema.
+        waiting: Events waiting for a retry, a handler or an earlier version. None as for `dead`.
+        orphaned: A queue's pending jobs with an expired or lost claim; see `QueueStatus`. None if the group is not in
+            Redis.
     """
 
     name: str
@@ -72,18 +73,18 @@ class GroupStatus:
 
 @dataclass(frozen=True, slots=True)
 class StreamStatus:
-    """A stream and its groups.
+    """The status of a stream and its groups.
 
     Attributes:
-        batch: the newest batch that it is made of.
-        published_batch: the newest one that is there; None: the stream was lost, or never was.
-        unpublished: events sealed and not there; None: Redis does not answer.
-        unpublished_seconds: since the oldest of them was sealed, as far as its batch is known.
-        entries: its length.
-        missing: entries that strangers took.
-        paused: why the relay does not publish to it: ``memory`` or ``length``, as the relay last wrote it down.
-        paused_seconds: since it is.
-        error: why it cannot be used, or was not looked at.
+        batch: The stream's newest sealed batch.
+        published_batch: The newest batch in Redis. None if the stream was lost or never published.
+        unpublished: Sealed events not in Redis. None if Redis is unavailable.
+        unpublished_seconds: Time since the oldest of them was sealed, if its batch is known.
+        entries: Stream length.
+        missing: Entries removed outside the relay.
+        paused: The pause reason last persisted by the relay: ``memory`` or ``length``.
+        paused_seconds: Time since the pause began.
+        error: The reason the stream is unusable or was not inspected.
     """
 
     stream: str
@@ -101,14 +102,14 @@ class StreamStatus:
 
 @dataclass(frozen=True, slots=True)
 class SideStreamStatus:
-    """What was published again for one group alone, in a stream of its own beside a topic; its consumers trim it.
+    """The status of a per-consumer replay stream, which the consumer trims itself.
 
     Attributes:
-        entries: its length, what was acknowledged within a minute included; None: Redis does not answer.
-        undelivered: entries that none of its consumers has read, counted up to ten thousand; None: as well.
-        pending: delivered and not acknowledged.
-        oldest_pending_seconds: age of the oldest of them in the stream.
-        dead, waiting: as in `GroupStatus`.
+        entries: Stream length, including entries acknowledged in the last minute. None if Redis is unavailable.
+        undelivered: Unread entries, counted up to 10,000. None if unknown.
+        pending: Entries delivered but not acknowledged.
+        oldest_pending_seconds: Age of the oldest pending entry.
+        dead, waiting: See `GroupStatus`.
     """
 
     stream: str
@@ -123,16 +124,16 @@ class SideStreamStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How things stand.
+    """The status of the outbox and its streams.
 
     Attributes:
-        relays: relays that are connected; None: it cannot be told through a pooler.
-        memory_share: how full Redis is, 0 to 1; None: no limit is set, or Redis does not answer.
-        redis_error: how Redis failed to answer, so that only what PostgreSQL knows is true of the streams.
-        unsealed: by topic: committed events that no relay has seen yet (counted up to a million), and the oldest's age.
-        side_streams: those that hold something, or of which something was put aside.
-        stale: why nothing at all is published from this database: `StaleRelay`; None: that is not so.
-        moved: the outbox comes from another cluster and no relay has adopted it; all its events count as `unsealed`.
+        relays: Connected relays. None behind a pooler.
+        memory_share: Fraction of Redis memory in use, 0 to 1. None if there is no limit or Redis is unavailable.
+        redis_error: The error from a failed Redis request. If set, only values from PostgreSQL are reliable.
+        unsealed: Count and maximum age of committed but unsealed events, by topic. Counted up to a million.
+        side_streams: Replay streams with entries, dead letters or waiting events.
+        stale: The `StaleRelay` message if this database cannot publish, otherwise None.
+        moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
     """
 
     relays: int | None
@@ -148,19 +149,19 @@ class Status:
 
     @property
     def unpublished(self) -> int:
-        """Committed events that are in no stream, as far as it is known."""
+        """The number of committed events known to be unpublished."""
         return sum(count for count, _ in self.unsealed.values()) + sum(each.unpublished or 0 for each in self.streams)
 
 
 def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
-    """How things stand; changes nothing. A Redis that hangs costs less than a second.
+    """Return the current status. Read-only. An unresponsive Redis adds less than a second.
 
     Args:
-        consumer_schema: where the consumers' tables are, if they are in the same database.
+        consumer_schema: Schema of the consumer tables, if they share this database.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached, or does not answer. Where Redis does not, that is `Status.redis_error`.
+        SchemaError: The tables are missing or have an incompatible revision.
+        psycopg.Error: PostgreSQL is unavailable. Redis failures are reported in `Status.redis_error` instead.
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
         found, known = _status(store, connection, transport, consumer_schema, _DATABASE_SECONDS, _COUNTED)
@@ -171,7 +172,7 @@ def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
 def _status(
     store: Store, connection: Connection, transport: Router, consumer_schema: str, seconds: float, counted: int
 ) -> tuple[Status, _Known]:
-    """`status` without the side streams, in as many round trips for a thousand streams as for one."""
+    """Return `status` without replay streams. The number of round trips is independent of the number of streams."""
 
     def ask(question: Callable[[], T]) -> T:
         with schemas.answering(connection, seconds):
@@ -210,12 +211,11 @@ def _status(
 
 @dataclass(frozen=True, slots=True)
 class Aside:
-    """What consumers have put aside in a database.
+    """Counts of dead letters and waiting events in a database.
 
     Attributes:
-        readers: consumers and their topics, as far as they have said so.
-        dead, waiting: dead letters, and events that wait for another try, by stream and consumer; None: the consumers' tables
-            are not there, or not for our role.
+        readers: Registered (consumer, topic) pairs.
+        dead, waiting: Counts by stream and consumer. None if the consumer tables are missing or inaccessible.
     """
 
     readers: list[tuple[str, str]]
@@ -224,10 +224,10 @@ class Aside:
 
 
 def aside(settings: Settings, consumer_schema: str, seconds: float = _DATABASE_SECONDS) -> Aside:
-    """What consumers have put aside; changes nothing.
+    """Count dead letters and waiting events. Read-only.
 
     Raises:
-        psycopg.Error: PostgreSQL cannot be reached, or does not answer within so many seconds.
+        psycopg.Error: PostgreSQL is unreachable or does not respond within `seconds`.
     """
     address = settings.database_url.get_secret_value()
     with (
@@ -248,7 +248,7 @@ def _readers(store: Store, connection: Connection, schema: str) -> list[tuple[st
 
 
 def redis_memory(settings: Settings) -> tuple[bool, float | None]:
-    """Whether Redis answers soon, and how full it is, 0 to 1; None: no limit is set."""
+    """Return whether Redis responds in time, and its memory usage from 0 to 1 (None without a limit)."""
     transport = Router.from_url(settings.redis_url.get_secret_value(), timeout_seconds=_REDIS_SECONDS)
     try:
         return True, transport.memory_share()
@@ -260,14 +260,14 @@ def redis_memory(settings: Settings) -> tuple[bool, float | None]:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """What is measured from time to time.
+    """A snapshot for periodic monitoring.
 
     Attributes:
-        status: without side streams.
-        queues: None: Redis does not answer.
-        table_bytes: of our tables, with indexes and partitions.
-        oldest_transaction_seconds: since the oldest open transaction of the database began, as far as our role may see it.
-        sealed: by stream, the events sealed since the batches that were asked about.
+        status: The status, without replay streams.
+        queues: Queue states, or None if Redis is unavailable.
+        table_bytes: Table sizes, including indexes and partitions.
+        oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
+        sealed: Events per stream sealed after the batches given in `since`.
     """
 
     status: Status
@@ -282,15 +282,15 @@ def overview(
     settings: RelaySettings, consumer_schema: str = "public", seconds: float = _DATABASE_SECONDS,
     since: Mapping[str, int] = MappingProxyType({}),
 ) -> Overview:  # fmt: skip
-    """Everything at once, cheap enough to be asked for all the time; changes nothing.
+    """Return a monitoring snapshot. Read-only and cheap enough to poll.
 
     Args:
-        consumer_schema: as `status`.
-        seconds: how long PostgreSQL may take for an answer.
-        since: by stream, the number of a batch: for `Overview.sealed`.
+        consumer_schema: See `status`.
+        seconds: Timeout for each PostgreSQL request.
+        since: Batch number per stream after which `Overview.sealed` counts.
 
     Raises:
-        SchemaError, psycopg.Error: as `status`.
+        SchemaError, psycopg.Error: See `status`.
     """
     with opened(settings, _REDIS_SECONDS, seconds) as (store, connection, transport):
         found, known = _status(store, connection, transport, consumer_schema, seconds, _MEASURED)
@@ -311,19 +311,20 @@ def overview(
 
 @dataclass(frozen=True, slots=True)
 class QueueStatus:
-    """A queue at a glance.
+    """The status of a queue.
 
     Attributes:
-        consumer: whose queue it is; None: no worker has opened it yet.
-        whole: whether Redis has lost nothing of it; else the relay is about to publish what is not done (see `status`).
-        ready: jobs that could begin, by priority.
-        oldest_ready_seconds: how long the oldest of them waits for a worker; None: there is none.
-        delayed: jobs whose time has not come; next_due: when the first one's does.
-        running: jobs that a process has claimed.
-        orphaned: those of them whose claim has ended or is lost: their process is gone, and another worker takes them over.
-        waiting: jobs that failed and wait in the consumer's tables for another try; None: these are in another database or schema.
-        dead: dead letters; as `waiting`.
-        kept: the last jobs that have ended, as far as Redis remembers them, by status.
+        consumer: The owning consumer, or None until a worker opens the queue.
+        whole: Whether the queue is intact in Redis. If not, the relay republishes unfinished jobs (see `status`).
+        ready: Jobs ready to run, by priority.
+        oldest_ready_seconds: Wait time of the oldest ready job, if any.
+        delayed: Jobs that are not yet due.
+        next_due: Due time of the earliest delayed job.
+        running: Claimed jobs.
+        orphaned: Running jobs with an expired or lost claim, which another worker will reclaim.
+        waiting: Failed jobs awaiting a retry. None if the consumer tables are in another database or schema.
+        dead: Dead letters. None as for `waiting`.
+        kept: Recently finished jobs retained in Redis, by status.
     """
 
     queue: str
@@ -341,15 +342,15 @@ class QueueStatus:
 
 
 def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[QueueStatus]:
-    """Every queue that Redis or the outbox knows, by name; changes nothing.
+    """Return every queue in Redis or the outbox, ordered by name. Read-only.
 
     Args:
-        consumer_schema: as `status`.
+        consumer_schema: See `status`.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached, or does not answer.
-        TransportError: Redis does not answer, or no queue can be used; one among others is named in the log and left out.
+        SchemaError: The tables are missing or have an incompatible revision.
+        psycopg.Error: PostgreSQL is unavailable.
+        TransportError: Redis is unavailable or all queues are unusable. If only some are, they are logged and omitted.
     """
     with opened(settings, database_seconds=_DATABASE_SECONDS) as (store, connection, transport):
         with schemas.answering(connection, _DATABASE_SECONDS):
@@ -361,7 +362,7 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
         for state in transport.lists.queues(map(queue_of, recorded)):
             stream, kept = QUEUE_PREFIX + state.queue, dict(state.counts)
             delayed, running, _ = (kept.pop(status, 0) for status in ("delayed", "running", "ready"))
-            kept.pop("waiting", None)  # of which PostgreSQL knows more
+            kept.pop("waiting", None)  # PostgreSQL is authoritative for this count
             statuses.append(QueueStatus(
                 state.queue, state.group or min(groups.get(stream, ()), default=None),
                 stream not in markers or isinstance(markers[stream], Marker), state.ready, state.oldest_ready_seconds, delayed,
@@ -372,7 +373,7 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
 
 
 def _by_queue(numbers: Mapping[tuple[str, str], int] | None) -> Counter[str] | None:
-    """All of a stream, whoever put it aside."""
+    """Sum the counts per stream across consumers."""
     if numbers is None:
         return None
     found = Counter[str]()
@@ -382,18 +383,18 @@ def _by_queue(numbers: Mapping[tuple[str, str], int] | None) -> Counter[str] | N
 
 
 def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> list[str]:
-    """Forget a group for good, in PostgreSQL and in Redis: nothing is kept for it any longer. Returns its streams.
+    """Drop a group from PostgreSQL and Redis, so that no events are retained for it. Return its streams.
 
     Args:
-        force: also one that is not gone. It is made anew at once, and never gets what it had not acknowledged.
+        force: Drop an active group too. Its consumer recreates it immediately, but loses its unacknowledged events.
 
     Raises:
-        SettingsError: there is no such group; or one of its processes asked for something within the last minute.
-        TransportError: Redis does not do it; what is left is dropped by another call.
+        SettingsError: The group does not exist, or polled within the last minute.
+        TransportError: Redis failed. Call again to finish dropping the group.
     """
     streams: set[str] = set()
     with opened(settings) as (store, connection, transport):
-        # At every stream: no relay may have seen it yet, and of a name that is too odd it writes nothing down.
+        # Try every stream: relays may not have seen the group yet, and they do not persist invalid names.
         asked = {head.stream for head in store.heads(connection)}
         asked |= {group.stream for group in store.groups(connection) if group.name == name}
         if not force:
@@ -406,7 +407,7 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
                 break
             streams |= found
             asked = found
-            time.sleep(_PAUSE_SECONDS)  # a relay that saw it just before declares it once more
+            time.sleep(_PAUSE_SECONDS)  # a relay that has just seen the group may register it again
     if not streams:
         raise SettingsError(f"there is no group {name!r}; `outbox status` lists them")
     return sorted(streams)
@@ -424,10 +425,10 @@ def _check_gone(transport: Transport, name: str, streams: list[str]) -> None:
 
 
 def new_epoch(settings: RelaySettings) -> int:
-    """Make this database the one that publishes, whatever its streams say; relays of others stop. Returns the epoch.
+    """Make this database the active publisher and return its new epoch. Other databases' relays stop publishing.
 
     Raises:
-        TransportError: a stream cannot be looked at.
+        TransportError: A stream cannot be inspected.
     """
     with opened(settings) as (store, connection, transport):
         streams = {head.stream for head in store.heads(connection)}
@@ -447,15 +448,15 @@ def new_epoch(settings: RelaySettings) -> int:
 def opened(
     settings: RelaySettings, redis_seconds: float | None = None, database_seconds: float | None = None
 ) -> Iterator[tuple[Store, Connection, Router]]:
-    """What operations work with; closed at the end.
+    """Yield a store, connection and transport, and close them on exit.
 
     Args:
-        redis_seconds: how long to wait for an answer of Redis; default: as the settings say.
-        database_seconds: how long PostgreSQL may take for its first answer; default: for ever.
+        redis_seconds: Redis timeout. Defaults to the configured value.
+        database_seconds: Timeout for the initial revision check. Unlimited by default.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached.
+        SchemaError: The tables are missing or have an incompatible revision.
+        psycopg.Error: PostgreSQL is unreachable.
     """
     transport = Router.from_url(
         settings.redis_url.get_secret_value(),
@@ -472,15 +473,15 @@ def opened(
         transport.close()
 
 
-#: Of a stream that was not looked at.
+#: Placeholder for a stream that was not inspected.
 _NOTHING = StreamState(0, 0, 0, [])
 
 
 @dataclass(frozen=True, slots=True)
 class _Known:
-    """What PostgreSQL knows about all streams."""
+    """The state of all streams according to PostgreSQL."""
 
-    groups: Mapping[str, Mapping[str, int]]  # by stream and name: the batch up to which all is acknowledged
+    groups: Mapping[str, Mapping[str, int]]  # last fully acknowledged batch, by stream and group
     ages: Mapping[tuple[str, str], float]
     pauses: Mapping[str, Pause]
     dead: Mapping[tuple[str, str], int] | None
@@ -489,7 +490,7 @@ class _Known:
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """A stream as it was found, and its declared groups."""
+    """A stream's observed state and its registered groups."""
 
     head: StreamHead
     found: Marker | TransportError | None
@@ -498,32 +499,32 @@ class _Seen:
 
     @property
     def asked(self) -> bool:
-        """Whether Redis has said something."""
+        """Whether Redis responded."""
         return not isinstance(self.found, TransportError) or isinstance(self.found, StreamUnusable)
 
     @property
     def published(self) -> int | None:
-        """The newest batch that is there."""
+        """The newest batch in Redis."""
         return self.found.seq if isinstance(self.found, Marker) else None
 
     @property
     def unpublished(self) -> _Part:
-        """What is sealed and not there. What was lost and is acknowledged everywhere is not published again."""
+        """The range of sealed batches not in Redis. Lost batches that all groups acknowledged are not republished."""
         after = self.published if self.published is not None else min(self.declared.values(), default=0)
         return self.head.stream, after, self.head.seq
 
     def unacknowledged(self, name: str) -> _Part:
-        """What the group has not acknowledged, published or not."""
+        """Return the range of batches that the group has not acknowledged, published or not."""
         return self.head.stream, self.declared.get(name, 0), self.head.seq
 
     def undelivered(self, group: GroupState | None) -> _Part | None:
-        """What is there of batches after the one that the group is reading; None: it cannot be told."""
+        """Return the range of published batches after the one the group is reading, or None if unknown."""
         if group is None or group.delivered is None or self.published is None:
             return None
         return self.head.stream, group.delivered + 1, self.published
 
     def parts(self) -> Iterator[_Part]:
-        """All that is to be counted."""
+        """Yield every batch range whose events must be counted."""
         yield self.unpublished
         for name in self.declared.keys() | {group.name for group in self.state.groups}:
             yield self.unacknowledged(name)
@@ -566,7 +567,7 @@ def _by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
 
 
 def _side_streams(transport: Router | None, topics: set[str], known: _Known) -> list[SideStreamStatus]:
-    """Those that are worth a line; all that is known without Redis where there is no transport."""
+    """Return the replay streams with entries or failures. Without a transport, use only PostgreSQL data."""
     owners = {
         side_stream(topic_of(stream), name): name
         for stream, names in known.groups.items() if not is_queue(stream) for name in names
@@ -595,7 +596,7 @@ def _side_streams(transport: Router | None, topics: set[str], known: _Known) -> 
                 undelivered = None
             elif group is None:
                 undelivered = state.length
-            elif group.undelivered:  # of the step that is being read, and all of the later ones
+            elif group.undelivered:  # the rest of the current replay step, plus all later steps
                 undelivered = group.undelivered + len(transport.ids_after(stream, read + 1, _SIDE_COUNTED))
             else:
                 undelivered = 0

@@ -1,10 +1,10 @@
-"""Traces for an application that has set up OpenTelemetry; the extra ``tracing`` is its API, the SDK and exporters are the application's.
+"""OpenTelemetry tracing. The ``tracing`` extra installs the API; the application provides the SDK and exporters.
 
-`outbox.record` stores the context of the current span with each event, in the headers ``traceparent`` and ``tracestate``
-(https://www.w3.org/TR/trace-context/). Publishing and handling have spans of their own, named and described as OpenTelemetry's
-conventions for messaging say (https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/).
+`outbox.record` stores the current span context in each event's ``traceparent`` and ``tracestate`` headers
+(https://www.w3.org/TR/trace-context/). Spans for publishing and handling follow the messaging conventions
+(https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/).
 
-Nothing is imported here that the application has not imported, and nothing that goes wrong here can harm the work.
+OpenTelemetry is used only if the application has imported it. Tracing failures never affect processing.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _log = logging.getLogger(__name__)
 
 TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"
-#: Most links of a span; the SDK keeps no more either, by default.
+#: Maximum links per span, matching the SDK's default limit.
 MAX_LINKS: Final = 128
-#: How long the last spans of a process may take to be exported.
+#: Timeout for exporting the remaining spans at process exit.
 _FLUSH_SECONDS = 2.0
 _MUTED_SECONDS = 60.0
 
@@ -40,8 +40,10 @@ _muted_until = 0.0
 
 
 class _harmless:
-    """Whatever fails in the block is logged, once a minute at most, and forgotten. (A class, since a generator's context costs each event that is
-    recorded more than the look for a span.)"""
+    """Suppresses exceptions, logging at most one per minute.
+
+    A class, because a generator-based context manager would cost more per event than the span lookup.
+    """
 
     def __enter__(self) -> None:
         pass
@@ -58,7 +60,7 @@ class _harmless:
 
 
 def current() -> dict[str, str]:
-    """The headers that say what span we are in; none where nobody traces."""
+    """Return the trace headers of the current span, or an empty dictionary without one."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return {}
@@ -74,7 +76,7 @@ def current() -> dict[str, str]:
 
 
 def joined(headers: Mapping[str, str], context: Mapping[str, str]) -> Mapping[str, str]:
-    """An event's headers with those of `current`, as far as there is room; a context that it has already stays."""
+    """Add `context` to an event's headers, within the header limit. An existing trace context is preserved."""
     if not context or not headers.keys().isdisjoint((TRACEPARENT, TRACESTATE)):
         return headers
     return {**headers, **dict(islice(context.items(), max(0, MAX_HEADERS - len(headers))))}
@@ -84,7 +86,7 @@ def joined(headers: Mapping[str, str], context: Mapping[str, str]) -> Mapping[st
 
 
 def is_traced() -> bool:
-    """Whether spans are wanted, now; to be asked once for many events, since OpenTelemetry looks into the environment each time."""
+    """Return whether tracing is enabled. Call once per batch: OpenTelemetry reads the environment each time."""
     return _tracer() is not None
 
 
@@ -155,11 +157,11 @@ def traced(publish: _Publish) -> _Publish:
                 with _harmless():
                     span.end()
 
-    return publishing  # type: ignore[return-value]  # it is called alike
+    return publishing  # type: ignore[return-value]  # same signature
 
 
 def flush() -> None:
-    """Have the last spans exported, by a process that ends without Python's own ways to do so."""
+    """Export the remaining spans before a process exits without running its atexit hooks."""
     if _tracer() is None:
         return
 
@@ -176,7 +178,7 @@ def flush() -> None:
 
 
 def _tracer() -> Tracer | None:
-    """None where the application has not set up OpenTelemetry; its API alone may be there for others."""
+    """Return the tracer, or None if no provider is configured. Another library may have imported only the API."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return None
@@ -198,7 +200,7 @@ def _publishing(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Span | None
 
     columns = [dict(zip(run.names, run.columns, strict=True)) for run in runs if len(run)]
     if not columns:
-        return None  # a marker moves, no more
+        return None  # only the publish checkpoint advances
     contexts: list[_Context] = []
     for run in columns:
         absent = [None] * len(run["id"])
@@ -218,7 +220,7 @@ def _begin(
     contexts: Sequence[_Context],
     more: Mapping[str, str],
 ) -> Span:
-    """A span that links to the contexts of events. If all have the same one, it is below that, and so in the same trace."""
+    """Start a span linked to the events' contexts. A context shared by all is its parent, unless a span is active."""
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, SpanKind, get_current_span, set_span_in_context
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
