@@ -1,8 +1,8 @@
-"""Upkeep of the partitions of both sides' big tables: made ahead, and dropped when they are old.
+"""Partition maintenance for the outbox and the ledger: create partitions in advance and drop expired ones.
 
-Which partitions there are and what they hold is read from PostgreSQL's catalog, never from names: a DBA may attach some of
-his own, detach ours, or move them. Only what is ours is ever dropped. What cannot be done is said once in a while and tried
-again less and less often; rows of such a range go to the default partition, and everything else goes on.
+Partitions and their bounds come from the catalog, never from names, because a DBA may attach, detach or move them. Only
+managed partitions (`Partition.ours`) are dropped. Failures are logged periodically and retried with backoff. Meanwhile,
+rows of the affected range go to the default partition and processing continues.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ Connection = psycopg.Connection[Any]
 
 _log = logging.getLogger(__name__)
 
-#: Rows of the default partition that are moved to a partition of their own; more are left where they are.
+#: Maximum rows moved from the default partition to a new one. A range with more stays in the default partition.
 MOVED_ROWS: Final = 10_000
-#: Between two tries after a failure: doubled from the first up to the longest, or up to the second where somebody only held
-#: a lock.
+#: Exponential backoff: initial delay, maximum after lock contention, and maximum after other failures.
 _FIRST_PAUSE_SECONDS, _LOCK_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 5.0, 30.0, 600.0
 _REMIND_SECONDS = 600.0
-#: Failures to get a lock after which that is worth a warning.
+#: Lock failures after which the log level becomes WARNING.
 _PATIENCE = 10
 _UNBOUNDED: Final = {"MINVALUE": -(1 << 63), "MAXVALUE": 1 << 63}
 
 
 class Partition(NamedTuple):
-    """A partition that is attached.
+    """An attached partition.
 
     Attributes:
-        low, high: its rows are in [low, high), in whole units of its table; the default one: nothing.
-        default: whether it is the default one.
-        ours: a plain table beside its parent, named after its bounds, and of its owner or a role that we may act as.
+        low, high: Its range [low, high), in whole partitioning units. Empty for the default partition.
+        default: It is the default partition.
+        ours: It is managed: a plain table in its parent's schema, named after its bounds, and owned by the parent's
+            owner or by a role whose privileges the current role has.
     """
 
     schema: str
@@ -52,16 +52,17 @@ class Partition(NamedTuple):
 
 
 class _NeedsLock(Exception):
-    """A range that nobody seemed to write into has rows after all."""
+    """A range that was assumed to be idle has received rows."""
 
 
 @contextmanager
 def _brief(connection: Connection) -> Iterator[None]:
-    """A transaction whose locks keep everybody from writing: it waits for them for a moment only, and PostgreSQL ends it where
-    we do not go on, since we are frozen or our machine is gone.
+    """Open a transaction for locks that block all writers.
+
+    Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails.
 
     Raises:
-        psycopg.OperationalError: it did.
+        psycopg.OperationalError: PostgreSQL terminated the idle transaction.
     """
     try:
         with connection.transaction():
@@ -73,12 +74,12 @@ def _brief(connection: Connection) -> Iterator[None]:
 
 
 class Partitions:
-    """The partitions of one table, and what could not be done with them lately.
+    """Maintains the partitions of one table and tracks recent failures.
 
     Args:
-        column: what the table is partitioned by.
-        unit: the whole unit that a bound, as PostgreSQL shows it, is in.
-        bound: the bound at which a unit begins.
+        column: The partition key.
+        unit: Converts a bound, as PostgreSQL prints it, to the whole unit that contains it.
+        bound: Converts a unit to its lower bound.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class Partitions:
         self._told: dict[str, float] = {}
 
     def present(self, connection: Connection) -> list[Partition]:
-        """Every partition that is attached, the lowest first."""
+        """Return the attached partitions in ascending order."""
         rows = connection.execute(
             r"""
             SELECT n.nspname, child.relname, expression = 'DEFAULT',
@@ -113,12 +114,12 @@ class Partitions:
         if bounds is None:
             return Partition(schema, name, 0, 0, default, False)
         (low, low_exact), (high, high_exact) = map(self._read, bounds)
-        high += not high_exact  # a part of a unit counts as one
+        high += not high_exact  # round a partial unit up
         ours = plain and low_exact and high_exact and name == self._name(low, high)
         return Partition(schema, name, low, high, default, ours)
 
     def _read(self, bound: str) -> tuple[int, bool]:
-        """The unit that a bound is in, and whether it is where the unit begins."""
+        """Return the unit that contains `bound`, and whether the bound is the start of that unit."""
         if bound in _UNBOUNDED:
             return _UNBOUNDED[bound], True
         unit = self._unit(bound)
@@ -127,26 +128,26 @@ class Partitions:
     def _name(self, low: int, high: int) -> str:
         return f"{self.table}_{low}_{high}"
 
-    # --- making ---
+    # --- creating --- ------------------------------------------------------------------------------------------------
 
     def make(self, connection: Connection, low: int, last: int, width: int, busy: int) -> int:
-        """Make what is missing from `low` up to the range that begins at `last` or before; return how many were made.
+        """Create the missing partitions that start between `low` and `last`, and return the number created.
 
-        Each is made in a transaction of its own. Rows of its range that went to the default partition are moved in the same
-        transaction, since PostgreSQL would refuse the partition otherwise; where they are more than `MOVED_ROWS`, the range
-        is left to the default partition, since writers would have to wait. Locks are waited for for a quarter of a second
-        and held for the move and for PostgreSQL's look through the default partition, a second at most (two where
-        this process is frozen): what needs longer is left for another call. Of many processes that do it at once one makes it,
-        and the others leave it to that one.
+        Each is created in its own transaction, which also moves its rows out of the default partition, as PostgreSQL
+        requires. A range with more than `MOVED_ROWS` such rows is skipped, to avoid blocking writers.
+
+        Lock waits time out after 250 ms. Locks are held for the move and for PostgreSQL's scan of the default
+        partition, limited to 1 s per statement (2 s if this process freezes). Slower work is left for a later call. If
+        several processes run concurrently, one creates the partition and the others skip it.
 
         Args:
-            connection: in autocommit mode.
-            width: units in one partition; less where the next one that is there begins earlier.
-            busy: ranges that begin here or before may be written or read just now.
+            connection: Must be in autocommit mode.
+            width: Units per partition; fewer if an existing partition starts earlier.
+            busy: Ranges that start at or before this unit may have concurrent readers or writers.
 
         Raises:
-            psycopg.errors.InsufficientPrivilege: our role may not.
-            psycopg.OperationalError: PostgreSQL cannot be reached or cannot work.
+            psycopg.errors.InsufficientPrivilege: The current role cannot manage partitions.
+            psycopg.OperationalError: PostgreSQL is unavailable.
         """
         present = self.present(connection)
         default = next((found for found in present if found.default), None)
@@ -210,7 +211,7 @@ class Partitions:
             "WHERE n.nspname = %s AND c.relname = %s",
             (self.schema, name),
         ).fetchone()
-        if row is None or any(found.name == name for found in self.present(connection)):  # just made by another process
+        if row is None or any(found.name == name for found in self.present(connection)):  # created concurrently
             return row is not None
         self._say(
             logging.WARNING, "partition_detached",
@@ -221,13 +222,11 @@ class Partitions:
         return True
 
     def _make(self, connection: Connection, default: Partition | None, low: int, high: int, busy: bool) -> bool:
-        """Make one partition as a plain table and attach it, which locks the default one against writers; whether it was
-        made.
+        """Create a table and attach it, which locks the default partition. Return whether it was created.
 
-        Where rows are moved or written, ACCESS EXCLUSIVE on the parent itself comes first. Who has looked at the list of
-        partitions already and then waits for the default one would go on with the old list: a reader would find the default
-        one emptied, never look into the new one, and miss these rows; a writer would be refused, since his row no longer
-        belongs into the default one.
+        If rows are being moved or written, take ACCESS EXCLUSIVE on the parent first. Otherwise a query blocked on the
+        default partition would continue with a stale partition list: a reader would miss the moved rows, and a writer
+        would fail because its row no longer belongs in the default partition.
         """
         parts: dict[str, sql.Composable] = {
             "parent": sql.Identifier(self.schema, self.table), "column": sql.Identifier(self.column),
@@ -257,7 +256,7 @@ class Partitions:
             if any(found.low < high and low < found.high for found in present):
                 return False
             if default != next((found for found in present if found.default), None):
-                return False  # it was changed under our hands: next time
+                return False  # the default partition changed concurrently; retry later
             if busy:
                 run("LOCK TABLE ONLY {parent} IN ACCESS EXCLUSIVE MODE")
             if default:
@@ -270,14 +269,16 @@ class Partitions:
                     WITH moved AS (DELETE FROM {default} WHERE {column} >= {low} AND {column} < {high} RETURNING *)
                     INSERT INTO {child} SELECT * FROM moved
                 """)
-                if moved.rowcount and not busy:  # rows came since they were counted: next time, with the lock
+                if moved.rowcount and not busy:  # rows arrived after the count; retry with the parent lock
                     raise _NeedsLock
             run("ALTER TABLE {parent} ATTACH PARTITION {child} FOR VALUES FROM ({low}) TO ({high})")
         return True
 
     def _owner(self, connection: Connection) -> str | None:
-        """Whom a new partition is to be given to: the table's owner, so that every process that acts as that role can drop it,
-        whoever made it. None: it is us, or we may not."""
+        """Return the parent's owner, which should own new partitions so that any of its members can drop them.
+
+        Returns None if that is the current role or the transfer is not permitted.
+        """
         row = connection.execute(
             """
             SELECT owner.rolname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -294,17 +295,17 @@ class Partitions:
     # --- dropping ---
 
     def drop_oldest(self, connection: Connection, is_old: Callable[[Partition], bool]) -> str | None:
-        """Drop the lowest of our partitions that `is_old`; returns its name. None also where a writer still holds it, or
-        somebody reads for long. One that something else depends on is passed over.
+        """Drop the lowest managed partition that satisfies `is_old`, and return its name.
 
-        Asks first without a lock, and once more with ACCESS EXCLUSIVE on it and on its parent, which is waited for for a
-        quarter of a second; drops nothing that is no longer attached by then, nor while another process drops one.
+        Checks without a lock, then again under ACCESS EXCLUSIVE on the parent and the partition. Partitions with
+        dependent objects are skipped. Returns None if none qualifies, a lock wait exceeds 250 ms, the partition was
+        detached meanwhile, or another process is dropping one.
 
         Args:
-            connection: in autocommit mode.
+            connection: Must be in autocommit mode.
 
         Raises:
-            psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: see `make`.
+            psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: See `make`.
         """
         parent = sql.Identifier(self.schema, self.table)
         try:
@@ -334,8 +335,10 @@ class Partitions:
         return None
 
     def _alone(self, connection: Connection, what: str) -> bool:
-        """Whether no other process does the same just now; if so, none begins to until the transaction ends. Those that come
-        meanwhile have nothing to do, and do not queue for locks that everybody needs."""
+        """Try to take a transaction-level advisory lock for the operation.
+
+        Processes that fail skip the work, instead of queueing for table locks and blocking other queries.
+        """
         row = connection.execute(
             "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, 0))", (f"{what} {self.schema} {self.table}",)
         ).fetchone()
@@ -345,13 +348,13 @@ class Partitions:
         """The default partition, None if there is none."""
         return next((sql.Identifier(p.schema, p.name) for p in self.present(connection) if p.default), None)
 
-    # --- saying ---
+    # --- logging --- -------------------------------------------------------------------------------------------------
 
     def _shown(self, suffix: str = "") -> str:
         return f"{self.schema}.{self.table}_{suffix}" if suffix else f"{self.schema}.{self.table}"
 
     def _say(self, level: int, action: str, message: str, *values: object) -> None:
-        """Log it, if it was not within the last ten minutes."""
+        """Log a message at most once per ten minutes per action."""
         now = time.monotonic()
         if now - self._told.get(action, -_REMIND_SECONDS) >= _REMIND_SECONDS:
             self._told[action] = now
@@ -359,7 +362,7 @@ class Partitions:
 
 
 def covered_until(present: Sequence[Partition], start: int) -> int:
-    """Where the first gap after `start` begins."""
+    """Return the first unit at or after `start` that no partition covers."""
     for found in present:
         if found.low <= start < found.high:
             start = found.high
@@ -367,7 +370,7 @@ def covered_until(present: Sequence[Partition], start: int) -> int:
 
 
 def _gaps(present: Sequence[Partition], low: int, last: int, width: int) -> Iterator[tuple[int, int]]:
-    """The ranges of `width` that lie between the partitions that are there, the last one begins at `last` or before."""
+    """Yield uncovered ranges of at most `width` units that start between `low` and `last`."""
     while (low := covered_until(present, low)) <= last:
         high = min([low + width, *(found.low for found in present if found.low > low)])
         yield low, high

@@ -1,7 +1,7 @@
-"""Passwords do not belong in logs, nor in errors that are kept: `redact` takes them out of a text.
+"""Remove passwords from log messages and stored errors.
 
-It knows the passwords that this process has been given (settings tell it, see `remember`), in whatever way they are written there,
-and the places where others stand: ``://user:password@`` and ``password=…``.
+`redact` matches the passwords that the settings register with `remember`, including encoded forms, and any value in
+``://user:password@`` or ``password=…``.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from urllib.parse import quote
 HIDDEN: Final = "***"
 
 _QUOTED = r"""'(?:[^'\\]|\\.|'')*'|"(?:[^"\\]|\\.)*\""""
-#: What comes before a password, and the password. Addresses first, up to the last @: one in a password should be written %40,
-#: and is not always.
+#: Each pattern captures the text before a password. URLs match up to the last @, because an @ in a password is not
+#: always escaped as %40.
 _PLACES: Final = (
     re.compile(r"(://[^\s:/@'\"]*:)[^\s/'\"]+(?=@)"),
     re.compile(rf"(pass(?:word|wd|phrase)\s*=\s*)(?:{_QUOTED}|[^\s&,;)'\"]+)", re.IGNORECASE),
-    re.compile(
-        rf"(pass(?:word|wd|phrase)['\"]\s*[:,]\s*b?)(?:{_QUOTED})", re.IGNORECASE
-    ),  # of a dict, as JSON, of pairs
+    re.compile(rf"(pass(?:word|wd|phrase)['\"]\s*[:,]\s*b?)(?:{_QUOTED})", re.IGNORECASE),  # dict reprs, JSON and pairs
 )
-#: `postgres`, `development`: such words stand in harmless places, too, and are no secrets.
+#: Trivial passwords such as `postgres` or `development`, which also occur in ordinary text.
 _WORD: Final = re.compile(r".{0,5}|[a-z]{1,12}", re.DOTALL)
 
-_known: dict[str, str] = {}  # the passwords, and the patterns that find them
+_known: dict[str, str] = {}  # password -> pattern
 _pattern: re.Pattern[str] | None = None
 
 
 def remember(password: object) -> None:
-    """Have `redact` find this password wherever it stands, also URL-encoded or as a literal; very simple ones only where passwords
-    stand."""
+    """Register a password for `redact`, including its URL-encoded and escaped forms.
+
+    Trivial passwords are redacted only in URLs and password fields.
+    """
     global _pattern
     if isinstance(password, bytes):
         password = password.decode(errors="replace")
@@ -42,7 +42,7 @@ def remember(password: object) -> None:
 
 
 def redact(text: str) -> str:
-    """The text without passwords."""
+    """Return `text` with passwords masked."""
     if _pattern is not None:
         text = _pattern.sub(HIDDEN, text)
     for place in _PLACES:
@@ -51,7 +51,7 @@ def redact(text: str) -> str:
 
 
 def _written(character: str) -> str:
-    """A pattern for all that may stand for a character."""
+    """Return a pattern that matches a character and its encoded forms."""
     encoded = "".join(f"%{byte:02X}" for byte in character.encode(errors="replace"))
     forms = {character, json.dumps(character)[1:-1], repr(character)[1:-1], quote(character, safe="")}
     forms |= {"+"} if character == " " else {f"\\{character}"} if character in "'\"" else set()

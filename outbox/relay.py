@@ -1,15 +1,15 @@
-"""The relay: seals batches of the outbox and brings every stream up to the newest one.
+"""The relay seals outbox batches and publishes them to their streams.
 
-Two things happen, and each may die between any two statements:
+Both steps tolerate a crash between any two statements:
 
-* `_seal_next` reads the next page of the outbox and seals it in PostgreSQL. From then on it is the same for ever.
-* `_bring` publishes a sealed batch to each stream it touches, if the stream stands where it should (compare-and-set).
+* `_seal_next` reads the next page of the outbox and seals it in PostgreSQL, which makes it immutable.
+* `_publish` sends a sealed batch to each of its streams whose marker has the expected value (compare-and-set).
 
-A stream that does not (new, restarted, failed before, flushed, restored, published by another relay, replayed) is *behind*,
-and there is one way to mend it, `_catch_up`: publish from the batch it shows up to the newest. Sealed batches that nobody
-published are found in the same way. What is published twice, consumers recognise by its event id.
+Any other stream is *behind*: it is new, or there was a restart, failure, flush, restore, replay or publication by
+another relay. `_catch_up` handles all these cases by publishing from the stream's marker up to the newest batch. This
+also covers batches that were sealed but never published. Consumers deduplicate by event ID.
 
-Any number of relays may run. Sealing decides: the one that loses a number stands by and looks again after a while.
+Any number of relays may run. A relay that loses the race for a batch number stands by and retries later.
 """
 
 from __future__ import annotations
@@ -75,39 +75,39 @@ T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
-#: Pause between looks at the outbox, in parts of the time for which nothing has come: an event waits for half of that on average, and
-#: who has waited for long does not mind a little more.
+#: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
+#: to the gap between events.
 _PAUSE = 0.1
 _PARTITION_SECONDS = 5.0
 _RETENTION_SECONDS = 60.0
-#: How often it is said again that a stream cannot be published to.
+#: Interval between repeated warnings about a failing stream.
 _REMIND_SECONDS = 30.0
-#: Longest turn of a stream that is brought up to date, and shortest of sealing and publishing what is new beside it.
+#: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
 _CATCH_UP_SECONDS = 0.25
-#: A stream whose next batch is too large for Redis rests for so many times as long as it took to read that, and for so long at most.
+#: Backoff after a batch that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
 _REST, _LONGEST_REST_SECONDS = 10, 60.0
-#: Batches that are sealed while those before are published, and then go out together.
+#: Batches sealed while the previous ones are being published. They are then sent together.
 _AHEAD = 2
-#: Events of a batch, however many streams share them.
+#: Maximum events per batch across all streams.
 _MOST_ROWS = 10_000
-#: Entries of a stream that are compared with the outbox after PostgreSQL went back, and lost ids that are named.
+#: After a failover or restore: maximum stream entries compared with the outbox, and maximum lost IDs logged.
 _LOOKED_AT, _SHOWN = 100_000, 20
-#: How long it may take to write to every row of an outbox. Who is restarted meanwhile begins anew.
+#: Stall timeout for adoption, which rewrites every outbox row and starts over after a restart.
 _ADOPTION_SECONDS = 3600.0
-#: How long publishing to a stream may wait for that comparison.
+#: How long the search for lost events may delay publishing to a stream.
 _LOOKING_SECONDS = 5.0
 
 
 @dataclass(slots=True)
 class Counts:
-    """What one round did.
+    """The result of one relay iteration.
 
     Attributes:
-        sealed: events sealed into batches.
-        published: events published for the first time.
-        repaired: events published while bringing a stream up to date.
-        behind: streams that could not be brought up to date in this round.
-        standing_by: another relay is at work.
+        sealed: Events sealed into batches.
+        published: Events published for the first time.
+        repaired: Events published during catch-up.
+        behind: Streams that are still behind.
+        standing_by: Another relay is active.
     """
 
     sealed: int = 0
@@ -119,22 +119,22 @@ class Counts:
 
 @dataclass(slots=True)
 class _Sealed:
-    """A sealed batch in memory, and what it brings to each stream, ready for the wire."""
+    """A sealed batch with its encoded events for each stream."""
 
     batch: Batch
     parts: list[tuple[StreamPart, Sequence[Run]]]
 
 
 class Relay:
-    """Publishes the outbox of one schema of one database.
+    """Publishes the outbox of one database schema.
 
     Args:
-        settings: see `outbox.settings.RelaySettings`.
-        transport: where to publish; default: streams and queues at ``settings.redis_url``.
-        observer: gets the measurements of `outbox.telemetry`.
+        settings: See `outbox.settings.RelaySettings`.
+        transport: The destination. Defaults to the streams and queues at ``settings.redis_url``.
+        observer: Receives the measurements of `outbox.telemetry`.
 
     Attributes:
-        pulses: how it gets on, for `outbox.health`.
+        pulses: Heartbeats for `outbox.health`.
     """
 
     def __init__(
@@ -154,35 +154,35 @@ class Relay:
         self._stopping = Stop()
         self._ahead = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._connection: Connection | None = None
-        self._process_id = 0  # that has opened it
-        self._outbox = ""  # what tells it from others
+        self._process_id = 0  # the process that opened the connection
+        self._outbox = ""  # see `Store.identity`
         self._epoch = 1
         self._seq = 0
         self._window = Window(BEGINNING, BEGINNING, 0, False)
-        self._batch_rows = settings.batch_rows  # of the next batch
+        self._batch_rows = settings.batch_rows  # row limit of the next batch
         self._streams = Streams(settings, self._store, self._transport, self._observe)
-        self._refused: dict[str, str] = {}  # by streams that cannot be published to, the error's code
-        self._told: dict[str, float] = {}  # when that was last said
+        self._refused: dict[str, str] = {}  # error code per failing stream
+        self._told: dict[str, float] = {}  # when each failure was last logged
         self._reported: dict[str, Marker] = {}
-        self._too_large = False  # the outbox, for `_report_lost`
+        self._too_large = False  # the outbox is too large for `_report_lost` to scan
         self._loaded = False
         self._has_published = False
         self._stood_by = False
         self._check_due = 0.0
         self._partitions_due = 0.0
         self._groups_due = 0.0
-        self._unseen: list[str] = []  # streams still to be looked at in this turn
+        self._unseen: list[str] = []  # streams left to inspect in this pass
         self._retention_due = 0.0
 
     # --- running ---
 
     def run(self) -> None:
-        """Publish until `stop` is called; backs off while PostgreSQL or Redis fails, and goes on when they do.
+        """Publish until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
 
         Raises:
-            SchemaError: the tables are missing or of another revision.
-            SettingsError: a topic is set to another number of lanes than it has, a pooler is in statement mode, or Redis knows
-                no WAITAOF.
+            SchemaError: The tables are missing or at an incompatible revision.
+            SettingsError: A topic's lane count has changed, a pooler is in statement mode, or Redis does not support
+                WAITAOF.
         """
         settings, quiet_since = self._settings, time.monotonic()
         self._pulse.begin()
@@ -209,7 +209,7 @@ class Relay:
             self.close()
 
     def stop(self) -> None:
-        """Finish the batch at hand and return from `run`; may be called from a signal handler or another thread."""
+        """Make `run` return after the batches in flight. Safe to call from a signal handler or another thread."""
         self._pulse.stops()
         self._stopping.set()
 
@@ -224,7 +224,7 @@ class Relay:
         self._disconnect()
 
     def _beat(self) -> None:
-        """Say that a round has ended: with all streams, or without those that refuse."""
+        """Record a completed iteration, and any failing streams, in the heartbeat."""
         if self._refused:
             self._pulse.step()
             self._pulse.waits(
@@ -233,16 +233,16 @@ class Relay:
         else:
             self._pulse.beat()
 
-    # --- one round ---
+    # --- one iteration --- -------------------------------------------------------------------------------------------
 
     def run_once(self) -> Counts:
-        """Bring every stream up to date: look at the markers if that is due, then seal and publish what is new.
+        """Run one iteration: check the markers if due, then seal and publish new events.
 
         Raises:
-            psycopg.OperationalError: PostgreSQL cannot be reached or cannot work.
-            TransportUnavailable: Redis cannot be reached or cannot work; NotYetSafe, one of them: see OUTBOX_WAIT_REPLICAS.
-            StaleRelay: this database is not the one that publishes now.
-            SchemaError, SettingsError: see `run`.
+            psycopg.OperationalError: PostgreSQL is unavailable.
+            TransportUnavailable: Redis is unavailable. For the subclass NotYetSafe, see OUTBOX_WAIT_REPLICAS.
+            StaleRelay: This database is not the active publisher.
+            SchemaError, SettingsError: See `run`.
         """
         counts = Counts()
         try:
@@ -276,7 +276,7 @@ class Relay:
             self._streams.check_memory()
             self._check(counts)
             if any(stream.paused == "length" for stream in self._streams.values()):
-                self._groups_due = 0.0  # look now whether it can go on
+                self._groups_due = 0.0  # check immediately whether the stream can resume
         if time.monotonic() >= self._groups_due:
             self._look_after_streams(counts)
         self._drain(counts)
@@ -285,20 +285,22 @@ class Relay:
             self._drop_old()
 
     def _drain(self, counts: Counts) -> None:
-        """Seal and publish until nothing is new or a look at the streams is due; the next batches are read and sealed while
-        those before are published."""
+        """Seal and publish until the outbox is drained or a stream check is due.
+
+        The next batches are read and sealed while the previous ones are being published.
+        """
         until = max(min(self._check_due, self._groups_due), time.monotonic() + _CATCH_UP_SECONDS)
         sealed = self._seal_some(1)
         while sealed:
             counts.sealed += sum(some.batch.events for some in sealed)
             self._pulse.step()
-            # Where there is no more than this, it goes out at once, and it is looked again after a pause.
+            # At the end of a window, publish immediately and leave newer events to the next poll.
             last = sealed[-1].batch.done or self._stopping.is_set() or time.monotonic() >= until
             ahead = None if last else self._ahead.submit(self._seal_some, _AHEAD)
             try:
                 self._publish(sealed, counts)
             finally:
-                # The connection is used by one of both at a time: nothing below or above runs before this has returned.
+                # The two threads share the connection, so always wait for the sealing thread before continuing.
                 following = [] if ahead is None else _settled(ahead.result)
             if isinstance(following, BaseException):
                 raise following
@@ -309,8 +311,7 @@ class Relay:
             sealed = following
 
     def _load(self) -> None:
-        """Read where the outbox stands, after a start and whenever another relay may have moved it, or a pooler leads to
-        another server."""
+        """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._connect()
         if time.monotonic() >= self._partitions_due:
             self._make_partitions(connection)
@@ -335,7 +336,7 @@ class Relay:
         self._seq = newest.seq if newest else 0
         self._window = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
         self._streams.load(connection)
-        self._transport.confirm(list(self._streams))  # before what the markers show is believed, and more published
+        self._transport.confirm(list(self._streams))  # must precede trusting the markers and publishing
         self._check_due = 0.0
         self._loaded = True
 
@@ -365,7 +366,7 @@ class Relay:
     # --- sealing ---
 
     def _seal_some(self, most: int) -> list[_Sealed]:
-        """Seal what is new, `most` batches at most."""
+        """Seal up to `most` batches of new events."""
         sealed: list[_Sealed] = []
         while len(sealed) < most and (following := self._seal_next()) is not None:
             sealed.append(following)
@@ -376,7 +377,7 @@ class Relay:
         connection, settings = self._connect(), self._settings
         if self._window.open:
             rows, done = self._store.page(connection, self._window, self._batch_rows, settings.batch_bytes)
-            if not rows:  # the batch before happened to end with the window
+            if not rows:  # the previous batch ended exactly at the end of the window
                 self._window = replace(self._window, prev=self._window.snap, open=False)
         if not self._window.open:
             self._window, rows, done = self._store.look(
@@ -387,7 +388,7 @@ class Relay:
         window = self._window
         streams = _by_stream(rows, settings.lanes)
         parts = [StreamPart(name, settings.lanes.get(topic_of(name), 1), len(some)) for name, some in streams.items()]
-        # A call costs much more than an event, and there is one for each stream: where they are many, the next batch may be larger.
+        # Each stream needs its own call, which costs far more than an event, so allow larger batches for many streams.
         of_one = max(part.events for part in parts)
         self._batch_rows = max(settings.batch_rows, min(settings.batch_rows * len(rows) // of_one, _MOST_ROWS))
         batch = Batch(
@@ -397,20 +398,20 @@ class Relay:
         batch = self._store.seal(connection, batch, parts)
         self._seq, self._window = batch.seq, batch.rest
         self._observe(Sealed(batch.seq, batch.events, len(parts)))
-        # Made ready for the wire here, beside the publishing of the batch before.
+        # Encode here, concurrently with publishing the previous batch.
         prepare, label = self._transport.prepare, self._marker(batch).label
         return _Sealed(batch, [(part, prepare(wire(streams[part.stream], label))) for part in parts])
 
     # --- publishing ---
 
     def _publish(self, sealed: Sequence[_Sealed], counts: Counts) -> None:
-        """Publish batches just sealed to the streams that were up to date before them; the others catch up later.
+        """Publish newly sealed batches to the streams that are up to date. Other streams catch up later.
 
-        They go out in one round trip, so that one is on its way while Redis works on the one before; each expects the
-        marker of the one before, so that none gets in where that one did not.
+        The batches are pipelined in one round trip. Each expects its predecessor's marker, so it is rejected if the
+        predecessor failed.
 
         Raises:
-            TransportUnavailable: Redis refused it for every stream, so that it makes no sense to go on sealing.
+            TransportUnavailable: Redis is unavailable for every stream, so sealing should stop.
         """
         parts: list[Part] = []
         expected: dict[str, Marker] = {}
@@ -437,7 +438,7 @@ class Relay:
                 self._refused.pop(part.stream, None)
                 self._streams.count(part)
                 counts.published += part.events
-                if not self._has_published:  # that it works is said once
+                if not self._has_published:  # log only the first success
                     self._has_published = True
                     _log.info(
                         "the first events since the start are published: %d to stream %s", part.events, part.stream,
@@ -455,7 +456,7 @@ class Relay:
             raise next(iter(refused.values()))
 
     def _check(self, counts: Counts) -> None:
-        """Look at every stream's marker, and mend what is behind."""
+        """Check every stream's marker and catch up the streams that are behind."""
         if not self._streams:
             return
         markers = self._own(self._transport.markers(list(self._streams)))
@@ -471,7 +472,7 @@ class Relay:
                 continue
             current = found is not None and (found.seq, found.token) == (stream.seq, stream.token)
             if found is None and 0 < stream.seq <= stream.needed:
-                current = True  # it lost nothing that anybody needs
+                current = True  # every group had acknowledged the lost entries
             behind = not current or (found is not None and found.epoch != self._epoch)
             stream.current = not behind and not stream.paused
             stream.marker = found if current or stream.paused else stream.marker
@@ -482,19 +483,19 @@ class Relay:
                 stream.current = False
                 self._check_due = 0.0
                 continue
-            self._streams[name] = self._streams.pop(name)  # next time it is the others' turn first
+            self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
             self._catch_up(name, stream, found, counts)
 
     def _catch_up(
         self, name: str, stream: Stream, found: Marker | None, counts: Counts, after: int | None = None
     ) -> None:
-        """Bring a stream from the batch that it shows, or from `after` on, up to the newest one.
+        """Publish a stream's batches from its marker, or from `after`, up to the newest.
 
-        A marker that is not the expected one, at any step, is where to go on from: another relay may do the same, and
-        Redis may lose data again meanwhile.
+        On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
+        data again.
         """
         connection, started, repaired = self._connect(), time.monotonic(), 0
-        stream.current = False  # until it has all: the next batch must not follow on one in the middle
+        stream.current = False  # prevents new batches from being published after a gap
         if after is None:
             after = self._after(connection, name, found)
         self._observe(StreamBehind(name, after))
@@ -535,7 +536,7 @@ class Relay:
                 self._streams.check_length(connection, name)
                 late = time.monotonic() - started >= _CATCH_UP_SECONDS
                 if late or stream.paused or self._stopping.is_set():
-                    # The others have their turn now; what is left of this one follows in the next round.
+                    # Yield to the other streams and continue in the next iteration.
                     self._check_due = 0.0
                     counts.repaired += repaired
                     return
@@ -543,7 +544,7 @@ class Relay:
         if found is not None and found.seq > stream.seq:  # another relay sealed and published meanwhile
             stream.seq, stream.token = found.seq, found.token
         newest = Marker(self._epoch, stream.seq, stream.token)
-        if found is not None and found != newest:  # nothing is left to publish, but the marker is to say so
+        if found is not None and found != newest:  # nothing is left to publish, but the marker is outdated
             (answer,) = self._transport.publish([Part(name, found, newest, [])])
             if answer != newest:
                 return
@@ -558,14 +559,15 @@ class Relay:
             )  # fmt: skip
 
     def _after(self, connection: Connection, name: str, found: Marker | None) -> int:
-        """The batch after which a stream with marker `found` is to be published again.
+        """Return the batch after which to republish a stream whose marker is `found`.
 
-        A stream that has no marker has lost everything; one of an earlier epoch may hold what PostgreSQL has lost, or what a
-        ledger that went back with the outbox was acknowledged for. Of both, what the outbox says that every group has
-        acknowledged is not published again: it was written down after the effects, so it did not survive without them.
+        A stream without a marker has lost everything. A stream from an earlier epoch may contain events that PostgreSQL
+        lost, or acknowledged events whose ledger rows were reverted with the outbox. In both cases, skip the batches
+        that the outbox records as acknowledged by every group: that record was written after the effects, so it cannot
+        have survived without them.
 
         Raises:
-            StaleRelay: see `_compare_epochs`.
+            StaleRelay: See `_compare_epochs`.
         """
         if found is None:
             self._streams.load_groups(connection)
@@ -579,8 +581,10 @@ class Relay:
         return stream.needed
 
     def _own(self, found: Mapping[str, Marker | TransportError | None]) -> dict[str, Marker | TransportError | None]:
-        """The same, with an error in place of the marker of a stream that another outbox fills: its batches are unknown here, too,
-        but PostgreSQL did not go back, and to publish there would keep the other one's relay off its own stream."""
+        """Replace the markers of streams owned by another outbox with errors.
+
+        Their unknown batches do not indicate a restore, and publishing there would lock out the owner's relay.
+        """
         behind = {
             name: marker for name, marker in found.items()
             if isinstance(marker, Marker) and (marker.seq, marker.token) != (self._streams[name].seq, self._streams[name].token)
@@ -588,11 +592,13 @@ class Relay:
         return {**found, **(own_markers(self._transport, self._outbox, behind) if behind else {})}
 
     def _compare_epochs(self, found: Mapping[str, Marker]) -> None:
-        """Make sure that this database is the one that publishes: its epoch is to be the newest of all. It begins another
-        one where PostgreSQL went back within the epoch, so that a stream holds a batch that this database does not know.
+        """Verify that this database has the newest epoch and is therefore the active publisher.
+
+        Opens a new epoch if a stream has an unknown batch from the current one, which means that PostgreSQL reverted to
+        an earlier state.
 
         Raises:
-            StaleRelay: a stream is in an epoch that this database knows nothing of.
+            StaleRelay: A stream is in a later epoch than this database.
         """
         connection = self._connect()
         for name, marker in found.items():
@@ -612,7 +618,7 @@ class Relay:
                 )  # fmt: skip
 
     def _knows(self, connection: Connection, name: str, marker: Marker) -> bool:
-        """Whether the marker's batch is one of this database, or older than those that it keeps."""
+        """Return whether the marker's batch exists in this database or predates the retained batches."""
         stream = self._streams[name]
         if (marker.seq, marker.token) == (stream.seq, stream.token):
             return True
@@ -622,9 +628,9 @@ class Relay:
         return oldest is not None and marker.seq < oldest
 
     def _report_lost(self, connection: Connection, name: str, found: Marker) -> None:
-        """Say which events of a stream are no longer in the outbox: they were published before PostgreSQL went back.
+        """Report a stream's events that PostgreSQL lost in a failover or restore.
 
-        The outbox has no index on ids; where it is too large to be read in `_LOOKING_SECONDS`, only that is said.
+        The outbox has no index on IDs. If the scan exceeds `_LOOKING_SECONDS`, only a possible loss is reported.
         """
         if self._reported.get(name) == found:
             return
@@ -665,17 +671,17 @@ class Relay:
         return Part(share.stream, expected, marker, runs, share.lanes, keep, outbox=self._outbox)
 
     def _look_after_streams(self, counts: Counts) -> None:
-        """See how far the groups of every stream are, and publish again what strangers took away from under them.
+        """Record group progress for every stream and republish externally deleted entries.
 
-        A turn of `_CATCH_UP_SECONDS`; where there are more streams, the rest of them follow in the next rounds.
+        Runs for `_CATCH_UP_SECONDS`, and leaves any remaining streams to later iterations.
         """
         connection, until = self._connect(), time.monotonic() + _CATCH_UP_SECONDS
         if not self._unseen:
             self._unseen = self._streams.leave_age(connection, self._outbox)
             self._refused = {
                 name: code for name, code in self._refused.items() if name in self._unseen or name in self._streams
-            }  # not what is gone
-        self._streams.load_groups(connection)  # in each turn, since none are known of a stream that is new
+            }  # discard streams that no longer exist
+        self._streams.load_groups(connection)  # on every call, because a new stream has no groups loaded
         while self._unseen:
             self._look_after(connection, self._unseen.pop(), counts)
             if time.monotonic() >= until or self._stopping.is_set():
@@ -707,23 +713,23 @@ class Relay:
             self._check_due = 0.0
 
     def _replace_missing(self, name: str, stream: Stream, missing: int, counts: Counts) -> None:
-        """Publish again what some group may not have seen of the entries that a stranger deleted."""
+        """Republish unacknowledged events after entries were deleted outside the relay."""
         _log.error(
             "%d entries of stream %s were deleted by a stranger (XDEL, XTRIM, MAXLEN, eviction): publishing again what is "
             "not acknowledged",
             missing, name, extra={"action": "entries_missing", "stream": name, "missing": missing},
         )  # fmt: skip
-        found = self._own(self._transport.markers([name]))[name]  # another relay may have published, or Redis gone back
+        found = self._own(self._transport.markers([name]))[name]  # another relay or data loss may have changed it
         if not isinstance(found, Marker):
             return
-        self._streams.load_groups(self._connect())  # with those that were found just now
+        self._streams.load_groups(self._connect())  # include the groups just discovered
         if stream.needed < found.seq:
-            self._catch_up(name, stream, found, counts, after=stream.needed)  # its first batch begins the count anew
+            self._catch_up(name, stream, found, counts, after=stream.needed)  # the first batch resets the missing count
         else:
-            self._transport.publish([Part(name, found, found, [])])  # nobody needs it: only count anew
+            self._transport.publish([Part(name, found, found, [])])  # all acknowledged: only reset the count
 
     def _drop_old(self) -> None:
-        """See `outbox.retention`: up to the batch that every stream has and every group has acknowledged."""
+        """Apply `outbox.retention` up to the batch that every stream has and every group has acknowledged."""
         self._retention_due = time.monotonic() + _RETENTION_SECONDS
         connection = self._connect()
         seq = min((stream.settled for stream in self._streams.values()), default=float("inf"))
@@ -770,7 +776,7 @@ class Relay:
 
     def _connect(self) -> Connection:
         if self._connection is not None and self._process_id != os.getpid():
-            self._connection = None  # it is the parent's
+            self._connection = None  # belongs to the parent process
             raise SettingsError("a Relay that has begun before a fork cannot go on after it: make one in each process")
         if self._connection is None or self._connection.closed:
             self._connection = schemas.connect(
@@ -789,7 +795,7 @@ class Relay:
 
 
 def _by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list[Row]]:
-    """The rows of each stream, in their order."""
+    """Group rows by stream, preserving order."""
     topics = {row[TOPIC] for row in rows}
     if len(topics) == 1 and lanes.get(rows[0][TOPIC], 1) == 1:
         return {rows[0][TOPIC]: rows}
@@ -802,18 +808,18 @@ def _by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list[Row]
 def _settled(result: Callable[[], T]) -> T | BaseException:
     try:
         return result()
-    except BaseException as error:  # handed to the thread that waits
+    except BaseException as error:  # the caller re-raises it
         return error
 
 
 def _code(error: BaseException) -> str | None:
-    """What the server that failed calls it; of PostgreSQL, that it cannot be reached has no SQLSTATE."""
+    """Return the server's error code. PostgreSQL connection failures have no SQLSTATE and give ``unreachable``."""
     if isinstance(error, psycopg.Error):
         return error.sqlstate or "unreachable"
     return error.code if isinstance(error, TransportError) else None
 
 
 def _worth_retrying(error: BaseException) -> bool:
-    if isinstance(error, psycopg.errors.IdleInTransactionSessionTimeout):  # we were frozen; nothing of it is done
+    if isinstance(error, psycopg.errors.IdleInTransactionSessionTimeout):  # process was frozen; rolled back
         return True
     return database_away(error) or (isinstance(error, OutboxError) and error.retryable)

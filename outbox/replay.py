@@ -1,12 +1,12 @@
-"""Publish events of the outbox once more, with the same event ids: to everybody, or to one consumer alone.
+"""Republish outbox events with their original IDs, to all consumers or to one.
 
-To everybody: entries are added to the streams behind what is there; who has processed them recognises them. To one
-consumer: entries go to a side stream of each topic (`outbox.transport.base.side_stream`), which only that consumer reads. A queue
-has one consumer, so that both is the same: jobs that are not outstanding are added to it.
+A replay to all consumers appends to the regular streams, and consumers deduplicate. A replay to one consumer uses a
+per-consumer replay stream for each topic (`outbox.transport.base.side_stream`). A queue has only one consumer, so both
+modes add the jobs that are not already outstanding.
 
-A replay is a loop of small steps, each of which may be the last: it says how far it is, and goes on from there. It is not faster
-than asked, waits while Redis is away, full or has enough unacknowledged entries, and begins anew where Redis has forgotten
-what was published again: nobody else would bring it.
+A replay reports progress in small steps and can be resumed after any of them. It is rate-limited, and waits while Redis
+is unavailable, low on memory or has too many unacknowledged entries. It restarts if Redis loses replayed entries,
+because the relay does not restore them.
 """
 
 from __future__ import annotations
@@ -31,31 +31,32 @@ from outbox.transport.base import CONSUMER_NAME, side_stream, stream_of
 
 _log = logging.getLogger(__name__)
 
-#: Default of the rate: less than half of what one consumer process applies, so that what is new is not held up for long.
+#: Default rate: under half the throughput of one consumer process, so that new events are not delayed for long.
 EVENTS_PER_SECOND = 2000.0
-#: Events in one step, at most.
+#: Maximum events per step.
 _STEP = 500
-#: Positions that are put in order together.
+#: Number of positions sorted at a time.
 _SORTED = 100_000
 _TRIES = 20
-#: Pause between looks at a full stream, and after how long a length is looked at anew.
+#: Poll interval for a full stream, and lifetime of a cached stream length.
 _LOOK_SECONDS, _LENGTH_SECONDS = 0.5, 5.0
-#: Memory goes on being full until so much less of it is used, and a stream until a tenth is gone: as for the relay.
+#: Hysteresis, as in the relay: resume this far below the memory limit, and at 90% of the length limit.
 _RESUME_BELOW = 0.05
-#: What a server says of a stream that waiting does not mend.
+#: Error codes that are not retried.
 _LASTING = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR", "OtherOutbox", "TooLarge"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Which events; what is None does not matter.
+    """A filter for the events to replay. None matches everything.
 
     Attributes:
-        ids: event ids.
-        since, until: when they were recorded (``created_at``), the end not included; aware.
-        batches: numbers of the first and the last sealed batch.
-        after_position: only events at later positions.
-        up_to_position: and not beyond this one; without it, or another end, what is recorded meanwhile is published, too.
+        ids: Event IDs.
+        since, until: Timezone-aware bounds on ``created_at``. `until` is exclusive.
+        batches: First and last sealed batch number.
+        after_position: Exclusive lower position bound.
+        up_to_position: Inclusive upper position bound. Without any upper bound, events recorded during the replay are
+            included.
     """
 
     topic: str | None = None
@@ -77,7 +78,7 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """How far a replay is: `events` published so far, the last of them at `position`. Fewer than before: it began anew."""
+    """Replay progress: `events` published so far, the last at `position`. The count resets if the replay restarts."""
 
     events: int
     position: int
@@ -94,17 +95,19 @@ def replay(
     events_per_second: float | None = EVENTS_PER_SECOND,
     stopping: Stop | None = None,
 ) -> Iterator[Step]:
-    """Publish the selected events again, oldest first, a step at a time; stop iterating to stop.
+    """Republish the selected events, oldest first, yielding after each step. Stop iterating to cancel.
+
+    After a stream or database error, resume by passing the last step's position as ``after_position``.
 
     Args:
-        consumer: the only one to get them; None: every group of the stream.
-        events_per_second: not faster than that; None or 0: as fast as it goes.
-        stopping: ends it between two steps, also while it waits.
+        consumer: The only recipient, or None for every group.
+        events_per_second: Rate limit. None or 0 disables it.
+        stopping: Stops the replay between steps or during a wait.
 
     Raises:
-        SettingsError: no consumer can have that name; or see `survey`.
-        StreamUnusable: a stream cannot be used; go on later with ``after_position`` of the last step.
-        psycopg.Error: PostgreSQL cannot be reached; as well.
+        SettingsError: The consumer name or batch range is invalid.
+        StreamUnusable: A stream cannot be used.
+        psycopg.Error: PostgreSQL is unavailable.
     """
     parameters = _filter(store, connection, selection)
     publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
@@ -122,10 +125,10 @@ def replay_positions(
     events_per_second: float | None = EVENTS_PER_SECOND,
     stopping: Stop | None = None,
 ) -> Iterator[Step]:
-    """The same for the events at these positions, of any number; every 100,000 of them oldest first.
+    """Like `replay`, for any number of positions. Each chunk of 100,000 is published oldest first.
 
     Args:
-        positions: called once more where it begins anew.
+        positions: Called again if the replay restarts.
     """
     publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
 
@@ -139,20 +142,20 @@ def replay_positions(
 
 
 def check_consumer(name: str) -> None:
-    """See that there can be such a consumer: nobody else reads or trims what is published for it alone.
+    """Validate a consumer name. A replay stream for an invalid name would never be read or trimmed.
 
     Raises:
-        SettingsError: there cannot.
+        SettingsError: The name is invalid.
     """
     if not CONSUMER_NAME.fullmatch(name):
         raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
 
 
 def survey(store: Store, connection: Connection, selection: Selection) -> list[Chosen]:
-    """What is selected, by topic.
+    """Summarize the selected events by topic.
 
     Raises:
-        SettingsError: a batch is not there.
+        SettingsError: The batch range does not exist.
     """
     return store.chosen(connection, _filter(store, connection, selection))
 
@@ -177,16 +180,16 @@ def _filter(
 
 
 class _Lost(Exception):
-    """Redis has forgotten what this replay has published."""
+    """Redis lost entries that this replay published."""
 
 
 class _Publisher:
-    """Publishes pages of rows.
+    """Publishes pages of rows and detects their loss with a step counter, since the relay does not restore them.
 
-    What was published by nobody but us is lost for good if Redis forgets it, and only a marker tells: a side stream's counts
-    the steps of whoever replays to it, and its token begins anew with the stream. Another stream's is the relay's, which mends
-    it after a loss, and such steps are counted beside it. Neither count goes back but with the stream that it stands beside. The
-    rest of the token is our own: of two that add a step at once, neither takes the other's marker for its own.
+    On a per-consumer stream, the marker counts the steps of all replays, and the first part of its token changes when
+    the stream is recreated. The rest of the token identifies this publisher, so concurrent replays cannot confuse their
+    markers. On a regular stream, the relay owns and repairs the marker, so steps are counted separately in the metadata
+    hash. Either counter decreases only if its stream loses data.
     """
 
     def __init__(
@@ -206,11 +209,11 @@ class _Publisher:
         self._name, self._outbox = _random(), store.identity(connection)
         self._due = 0.0
         self._waiting: str | None = None
-        self._lengths: dict[str, tuple[int, float]] = {}  # with what was added since, and when it was looked at
-        self._seen: dict[str, tuple[str | int | None, int]] = {}  # what the count began with, and the last step of ours
+        self._lengths: dict[str, tuple[int, float]] = {}  # length including later appends, and when it was read
+        self._seen: dict[str, tuple[str | int | None, int]] = {}  # counter identity, and this replay's last step
 
     def pages(self, parameters: dict[str, object]) -> Iterator[list[Row]]:
-        """Read what is selected: a second's worth of rows at most, and bounded in bytes like a batch."""
+        """Yield pages of selected rows, limited to one second at the replay rate and to `batch_bytes`."""
         limit = max(1, int(min(_STEP, self._rate or _STEP)))
         parameters = parameters | {"limit": limit, "bytes": self._settings.batch_bytes}
         while rows := self._store.select(self._connection, parameters):
@@ -226,7 +229,7 @@ class _Publisher:
                     if self._stopping.wait(max(0.0, self._due - time.monotonic())) or not self._publish(rows):
                         return
                     events += len(rows)
-                    if self._rate:  # what was not done while it waited is not made up for
+                    if self._rate:  # no burst to compensate for time spent waiting
                         self._due = max(self._due, time.monotonic()) + len(rows) / self._rate
                     yield Step(events, int(rows[-1][POSITION]))
                 done = bool(self._patiently(self._check))
@@ -241,7 +244,7 @@ class _Publisher:
                 yield Step(0, start)
 
     def _publish(self, rows: list[Row]) -> bool:
-        """Add a page to its streams, whenever they have room; False: to stop first."""
+        """Append a page to its streams, waiting for capacity. Return False if stopped first."""
         streams: dict[str, list[Row]] = {}
         for row in rows:
             topic = row[TOPIC]
@@ -263,14 +266,14 @@ class _Publisher:
     # --- publishing ---
 
     def _append(self, stream: str, rows: list[Row]) -> bool:
-        """Add a step. A relay's marker stays as it is, also its count of missing ones; repeated while somebody moves it."""
+        """Append one step, retrying on marker conflicts. Preserves the relay's marker and missing-entry count."""
         lanes, keep = self._settings.lanes.get(rows[0][TOPIC], 1), self._settings.retention_seconds
         alone = self._is_side(stream)
         for _ in range(_TRIES):
             found, (began, steps) = self._look(stream)
             ours = Marker(0, steps + 1, f"{began}-{self._name}")
             marker = ours if alone else found or Marker(0, 0, self._name)
-            # Where no relay has been, a marker comes first: steps are counted beside one.
+            # Counting steps requires a marker, so create one first if no relay has published here.
             runs = wire(rows, marker.label if marker.seq else None) if alone or found else []
             part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
             (answer,) = self._transport.publish([part])
@@ -295,10 +298,10 @@ class _Publisher:
         return True
 
     def _look(self, stream: str) -> tuple[Marker | None, tuple[str | int | None, int]]:
-        """The marker, and the count of steps.
+        """Return the stream's marker and step counter.
 
         Raises:
-            _Lost: it is not the one that counted ours.
+            _Lost: The counter was reset or has decreased since this replay's last step.
         """
         found = own_markers(self._transport, self._outbox, self._transport.markers([stream]))[stream]
         if isinstance(found, TransportError):
@@ -311,7 +314,7 @@ class _Publisher:
             count = self._transport.info(stream).replayed or count
         elif alone:
             count = _random(), 0
-        began, steps = self._seen.get(stream, (None, 0))  # of the first step it is not yet known what it began
+        began, steps = self._seen.get(stream, (None, 0))  # the identity may be unknown after the first step
         if began not in (None, count[0]) or count[1] < steps:
             raise _Lost(f"stream {stream}")
         return found, count
@@ -319,7 +322,7 @@ class _Publisher:
     # --- back-pressure ---
 
     def _has_room(self, stream: str) -> bool:
-        """Wait until there is room in the stream, and say so; False: to stop first."""
+        """Wait until the stream has capacity, logging the wait. Return False if stopped first."""
         while reason := self._full(stream):
             if reason != self._waiting:
                 _log.warning("replay waits: %s", reason, extra={"action": "replay_waits", "stream": stream})
@@ -332,7 +335,7 @@ class _Publisher:
         return True
 
     def _full(self, stream: str) -> str | None:
-        """Why nothing more is to be added to the stream, if so."""
+        """Return the reason that the stream cannot accept entries, or None."""
         share, most = self._transport.memory_share(), self._settings.max_memory_share
         if share is not None and share > most - (_RESUME_BELOW if self._waiting else 0):
             return "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory"
@@ -342,7 +345,7 @@ class _Publisher:
         length, looked = self._lengths.get(stream, (limit + 1, 0.0))
         if length > limit or time.monotonic() - looked > _LENGTH_SECONDS:
             length = self._transport.inspect(stream).length
-            if length > limit:  # what every group has acknowledged does not count, and goes
+            if length > limit:  # trim fully acknowledged entries, which do not count
                 length = self._transport.inspect(stream, groups=self._groups(stream), keep_seconds=0).length
             self._lengths[stream] = length, time.monotonic()
         if length > limit:

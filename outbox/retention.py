@@ -1,4 +1,4 @@
-"""What the outbox need not keep any longer goes: whole partitions, and the batches that they were sealed in."""
+"""Drop expired outbox partitions and their sealed batches."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from dataclasses import dataclass
 
 from outbox.store import Connection, Store, Window
 
-#: Rows and batches deleted in one statement: small, so that nobody waits for it.
+#: Maximum rows or batches deleted per statement, to keep locks short.
 _LIMIT = 5000
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """What went.
+    """The result of a retention pass.
 
     Attributes:
-        partitions: their names.
-        rows: rows deleted from the default partition.
-        batches: sealed batches deleted.
+        partitions: Names of the dropped partitions.
+        rows: Rows deleted from the default partition.
+        batches: Sealed batches deleted.
     """
 
     partitions: list[str]
@@ -26,15 +26,15 @@ class Dropped:
 
 
 def drop_old(store: Store, connection: Connection, settled: Window, before: int, keep_seconds: float) -> Dropped:
-    """Drop what is older than `keep_seconds`: settled rows, and batches below number `before`.
+    """Drop settled rows, and batches numbered below `before`, that are older than `keep_seconds`.
 
-    Does a bounded amount of work; call it again while it does something. Any number of processes may: each statement
-    finds for itself what is left to do, and no lock outlives it.
+    Each call does a bounded amount of work; repeat until nothing is dropped. Concurrent calls are safe: each step
+    determines the remaining work itself and releases its locks.
 
     Args:
-        connection: in autocommit mode.
-        settled: every row visible in its `snap` (where it is open: up to position `after`) is published, and acknowledged
-            wherever somebody has to.
+        connection: Must be in autocommit mode.
+        settled: Every row visible in its `snap` (up to position `after` if it is open) has been published, and
+            acknowledged by all groups that need it.
     """
     partitions = []
     while name := store.drop_partition(connection, settled, keep_seconds):

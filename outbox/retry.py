@@ -1,4 +1,4 @@
-"""The retry policy of both sides' loops: what PostgreSQL or Redis fails to do is tried until it succeeds or we are stopped."""
+"""Retry policy of the relay and consumer loops: retry PostgreSQL and Redis failures until success or shutdown."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ T = TypeVar("T")
 
 _FIRST_PAUSE_SECONDS: Final = 0.05
 _REMIND_SECONDS: Final = 30.0
-#: SQLSTATEs (or their classes) that say something about the server, not about the statement: connection (08), resources
-#: (53), operator's intervention and shutdown (57P), system (58), and a server that has become a read-only replica.
+#: SQLSTATE prefixes that indicate a server problem rather than a bad statement: connection (08), resources (53),
+#: operator intervention and shutdown (57P), system (58), and demotion to a read-only replica (25006).
 _AWAY: Final = ("08", "53", "57P", "58", "25006")
 
 
 class Stop:
-    """A request to stop that a signal handler may make: unlike `threading.Event`, whose lock the interrupted thread may hold.
+    """A signal-safe stop flag for a single waiting thread.
 
-    For one thread that waits.
+    `threading.Event` is unsafe in a signal handler, because the interrupted thread may hold its lock.
     """
 
     def __init__(self) -> None:
@@ -35,16 +35,16 @@ class Stop:
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def set(self) -> None:
-        """Ask to stop."""
+        """Request a stop."""
         self._stopped = True
-        self._wake.put(None)  # reentrant, as its documentation promises
+        self._wake.put(None)  # documented as reentrant
 
     def is_set(self) -> bool:
-        """Whether somebody has asked."""
+        """Return whether a stop was requested."""
         return self._stopped
 
     def wait(self, seconds: float) -> bool:
-        """Pause for so long, or until somebody asks; whether somebody has."""
+        """Wait up to `seconds` for a stop request, and return whether there is one."""
         if not self._stopped:
             with contextlib.suppress(queue.Empty):
                 self._wake.get(timeout=seconds)
@@ -52,11 +52,11 @@ class Stop:
 
 
 def database_away(error: BaseException | None) -> bool:
-    """Whether a psycopg error, or SQLAlchemy's around one, means that PostgreSQL cannot be reached or cannot work now."""
+    """Return whether a psycopg error, possibly wrapped by SQLAlchemy, means that PostgreSQL is unavailable."""
     error = getattr(error, "orig", None) or error
     if not isinstance(error, psycopg.Error):
         return False
-    if error.sqlstate is None:  # from the client's side: refused, timed out, reset
+    if error.sqlstate is None:  # client-side error: refused, timed out, reset
         return isinstance(error, psycopg.OperationalError | psycopg.InterfaceError)
     return error.sqlstate.startswith(_AWAY)
 
@@ -71,18 +71,17 @@ def until_done(
     log: logging.Logger,
     who: str,
 ) -> T | None:
-    """The call's result, however often it takes; None if `stopping` was set meanwhile.
+    """Retry `call` until it succeeds and return its result, or None if `stopping` is set first.
 
-    Pauses double from 0.05 seconds up to `longest_pause_seconds`; each is shortened by up to a quarter, so that many
-    processes do not come back at the same moment. An outage is logged when it begins, about every half minute while it
-    lasts, and when it ends.
+    The delay doubles from 0.05 seconds up to `longest_pause_seconds`, less up to 25% jitter so that processes do not
+    retry in step. An outage is logged when it begins, about every 30 seconds, and when it ends.
 
     Args:
-        failed: called after each failure, before the pause.
-        who: begins the log messages and names their action, e.g. ``relay``.
+        failed: Called after each failure, before the delay.
+        who: Prefix of log messages and actions, e.g. ``relay``.
 
     Raises:
-        BaseException: what `worth_retrying` says no to.
+        BaseException: Any error that `worth_retrying` rejects.
     """
 
     began, told, action = 0.0, 0.0, who.partition(" ")[0]
@@ -116,7 +115,7 @@ def until_done(
         result = retrying(call)
     except tenacity.RetryError:
         return None
-    if began and not stopping.is_set():  # else the call may have ended for that, and the server be away still
+    if began and not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
         log.warning(
             "%s goes on after %.1f s", who, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
         )  # fmt: skip

@@ -1,7 +1,7 @@
-"""Who may do what in PostgreSQL: the rights of each kind of process, and the script that makes a role of each.
+"""PostgreSQL privileges for each kind of process, and the script that creates the roles.
 
-What the doctors look for is taken from here. The script may be run again at any time: afterwards each role has exactly
-these rights on our tables.
+The doctor commands check these same privileges. The script is idempotent and leaves each role with exactly these
+privileges on the library's tables.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from psycopg import sql
 from outbox.schema import COLUMNS, Branch
 from outbox.settings import check_role_prefix, check_schema
 
-Rights = Mapping[str, str]  #: privileges with commas between them, by table
+Rights = Mapping[str, str]  #: comma-separated privileges by table
 
-#: What the relay needs to publish at all.
+#: Privileges the relay needs to publish.
 PUBLISHING: Final[Rights] = {
     "outbox_schema_version": "SELECT",
     "outbox": "SELECT",
@@ -27,7 +27,7 @@ PUBLISHING: Final[Rights] = {
     "outbox_group": "SELECT, INSERT, UPDATE",
     "outbox_pause": "SELECT, INSERT, UPDATE, DELETE",
 }
-#: What it needs besides for retention, for removing a group, and after a restore into another cluster.
+#: Additional privileges for retention, dropping a group, and a restore into another cluster.
 UPKEEP: Final[Rights] = {
     "outbox": "UPDATE",
     "outbox_default": "SELECT, UPDATE, DELETE",
@@ -39,14 +39,14 @@ UPKEEP: Final[Rights] = {
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What one kind of process or person may do.
+    """The privileges of one kind of process or user.
 
     Attributes:
-        task: for whom it is.
-        rights: those on our tables.
-        owns: the table that it owns with its partitions: PostgreSQL lets nobody else make and drop them.
-        triggers: the function of that table's trigger: who makes a partition, which gets one, too, must be allowed to call it.
-        sees_sessions: it sees since when transactions of other roles are open, and with that their statements.
+        task: The role's purpose.
+        rights: Table privileges.
+        owns: The table it owns, including partitions. Only the owner can create and drop partitions.
+        triggers: That table's trigger function. Partitions inherit the trigger, so creating one requires EXECUTE.
+        sees_sessions: Whether it can see the transaction age, and therefore the statements, of other roles.
     """
 
     task: str
@@ -57,16 +57,16 @@ class Role:
 
 
 def both(first: Rights, second: Rights) -> Rights:
-    """The rights of two tables of rights."""
+    """Merge two privilege mappings."""
     return {table: ", ".join(filter(None, (first.get(table), second.get(table)))) for table in {**first, **second}}
 
 
 _READING: Final[Rights] = dict.fromkeys((*PUBLISHING, "outbox_default", "outbox_events"), "SELECT")
-#: The columns that a producer fills, and no others: with a transaction id or a position of his own he could mislead the relay.
-#: `outbox_record` returns the id.
+#: INSERT is limited to these columns, because a forged transaction ID or position would mislead the relay. SELECT is
+#: needed because `outbox_record` returns the ID.
 _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
 
-#: The producer's side, by what follows the prefix in the role's name.
+#: Producer-side roles, by name without the prefix.
 ROLES: Final[Mapping[str, Role]] = {
     "writer": Role("records events", {"outbox": _RECORDING}),
     "relay": Role(
@@ -81,14 +81,15 @@ ROLES: Final[Mapping[str, Role]] = {
 
 
 def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", prefix: str = "outbox") -> str:
-    """The statements that make the roles, for a person who runs them with psql, as a superuser or as the owner of the
-    database and the tables who may create roles.
+    """Return a psql script that creates the roles.
+
+    Run it as a superuser, or as an owner of the database and tables who has CREATEROLE.
 
     Args:
-        prefix: what the roles' names begin with; roles belong to the whole server, not to one database.
+        prefix: Prefix of the role names. Roles are shared by all databases of a server.
 
     Raises:
-        SettingsError: a name that cannot be used.
+        SettingsError: The schema name or prefix is invalid.
     """
     check_schema(schema)
     check_role_prefix(prefix)
@@ -105,7 +106,7 @@ def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", pr
         lines += [
             "",
             f"-- {who}: {role.task}",
-            # There is no IF NOT EXISTS, and the same may be run for another database just now.
+            # CREATE ROLE has no IF NOT EXISTS, and the script may be running concurrently in another database.
             _block(f"CREATE ROLE {who}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
             f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {who};",
         ]
@@ -124,7 +125,7 @@ def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", pr
     return "\n".join([*lines, "", "COMMIT;", ""])
 
 
-#: The owner so far gets the role, so that he goes on migrating. Partitions of other owners are a person's own affair.
+#: Grants the role to the previous owner, so that it can still migrate. Partitions with other owners are unchanged.
 _OWNING: Final = """
     IF (SELECT relowner FROM pg_class WHERE oid = '{table}'::regclass) <> '{who}'::regrole THEN
         EXECUTE (SELECT format('GRANT {who} TO %s', relowner::regrole) FROM pg_class WHERE oid = '{table}'::regclass);
@@ -144,7 +145,7 @@ def _name(*parts: str) -> str:
 
 
 def _block(body: str) -> str:
-    """An anonymous block, between dollar quotes that nothing in it ends: a schema's name may have dollars."""
+    """Wrap `body` in a DO block whose quote tag does not occur in it. Schema names may contain dollar signs."""
     tag = "do"
     while f"${tag}$" in body:
         tag += "_"

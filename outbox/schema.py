@@ -1,4 +1,4 @@
-"""What both sides' databases have in common: connecting and migrating."""
+"""Connections and migrations for the outbox and consumer databases."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ COLUMNS: Final = ("event_id", "topic", "type", "key", "version", "data", "conten
 def connect(
     url: str, application: str, prepare_threshold: int | Literal["direct"] | None = None, **options: Any
 ) -> psycopg.Connection[Any]:
-    """A psycopg connection that also works through a transaction pooler.
+    """Open a psycopg connection that also works through a transaction pooler.
 
     Args:
-        url: as `outbox.settings.database_address` takes it.
-        application: shown as ``application_name`` in ``pg_stat_activity``.
-        prepare_threshold: after how many times a statement is kept prepared; None: never; ``direct``: after 5, as is psycopg's
-            own default, but never through a pooler.
+        url: See `outbox.settings.database_address`.
+        application: The ``application_name`` in ``pg_stat_activity``.
+        prepare_threshold: Executions before a statement is prepared, or None for never. ``direct`` uses psycopg's
+            default of 5, but never prepares through a pooler.
     """
     address = database_address(url)
     given = conninfo_to_dict(address)
-    # Each of several hosts has a part of the time: so the new primary is asked soon, and who tries does not seem to stand still.
+    # Divide the timeout among the hosts, to reach a new primary before the caller appears stalled.
     hosts = str(given.get("host") or given.get("hostaddr") or "").count(",") + 1
     defaults: dict[str, Any] = {"connect_timeout": max(2, _CONNECT_SECONDS // hosts)} | _CONNECTION
     defaults = {name: value for name, value in defaults.items() if name not in given}
@@ -67,9 +67,9 @@ def connect(
 
 
 _PREPARE_THRESHOLD: Final = 5
-#: How long it may take to connect, to all hosts of an address together.
+#: Total connection timeout for all hosts in a URL.
 _CONNECT_SECONDS: Final = 10
-#: A server that vanished without a word is noticed within a minute. An address may say otherwise.
+#: Detect a dead server within a minute. The URL can override these options.
 _CONNECTION: dict[str, Any] = {
     "keepalives_idle": 15,
     "keepalives_interval": 5,
@@ -80,11 +80,12 @@ _CONNECTION: dict[str, Any] = {
 
 @contextmanager
 def answering(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
-    """Give up on PostgreSQL when the block takes longer than so many seconds: a server that hangs (a frozen machine or
-    process) keeps its connections open, and neither its time-outs nor TCP's end a wait for it.
+    """Abort the connection if the block takes longer than `seconds`.
+
+    A frozen server keeps its connections open, so neither server-side nor TCP timeouts fire.
 
     Raises:
-        psycopg.OperationalError: it took longer; the connection is closed.
+        psycopg.OperationalError: The block timed out. The connection is closed.
     """
     guard, late, done = threading.Lock(), False, False
 
@@ -117,7 +118,7 @@ def answering(connection: psycopg.Connection[Any], seconds: float) -> Iterator[N
 def engine(
     url: str, application: str, connection: Mapping[str, Any] = MappingProxyType({}), **options: Any
 ) -> sqlalchemy.Engine:
-    """A SQLAlchemy engine over `connect`, which gets the options `connection`. Its errors and logs show no parameters."""
+    """Create an engine that calls `connect` with the options in `connection`. Errors and logs omit parameters."""
     import sqlalchemy
 
     return sqlalchemy.create_engine(
@@ -130,7 +131,7 @@ def engine(
 
 # --- poolers -------------------------------------------------------------------------------------------------------
 
-#: What nothing of ours works through.
+#: No component supports statement pooling.
 STATEMENT_POOLING: Final = (
     "PostgreSQL is reached through a pooler in statement mode, in which there are no transactions"
 )
@@ -139,10 +140,10 @@ CHANGE_POOLING: Final = "set pool_mode = transaction (or session) in its configu
 
 @contextmanager
 def refusing_statement_pooling() -> Iterator[None]:
-    """Name the pooler's mode where it is the reason that a transaction could not begin.
+    """Translate a pooler's refusal to begin a transaction.
 
     Raises:
-        SettingsError: it is.
+        SettingsError: The pooler is in statement mode.
     """
     try:
         yield
@@ -153,29 +154,30 @@ def refusing_statement_pooling() -> Iterator[None]:
 
 
 def is_statement_pooling(error: Exception) -> bool:
-    """Whether PgBouncer refused a transaction because of its pool mode.
+    """Return whether PgBouncer refused a transaction because of its pool mode.
 
-    It says everything with one SQLSTATE, also that a server is away, so its words decide; they are never translated.
+    PgBouncer uses one SQLSTATE for all errors, including outages, so this matches the message, which is never
+    localized.
     """
-    cause = getattr(error, "orig", error)  # SQLAlchemy's have the driver's there
+    cause = getattr(error, "orig", error)  # unwrap SQLAlchemy errors
     return isinstance(cause, psycopg.errors.ProtocolViolation) and "statement pooling" in str(cause)
 
 
 def is_pooled(connection: psycopg.Connection[Any]) -> bool:
-    """Whether the connection leads to a pooler (PgBouncer and the like) and not to a session of its own."""
+    """Return whether the connection goes through a pooler such as PgBouncer."""
     row = connection.execute("SELECT pg_backend_pid()", prepare=False).fetchone()
     return row is None or row[0] != connection.info.backend_pid
 
 
 def shares_prepared(connection: psycopg.Connection[Any]) -> bool:
-    """Whether a pooler hands on the names of prepared statements as they are.
+    """Return whether a pooler passes prepared statement names through unchanged.
 
-    Its server sessions have many clients one after the other, and psycopg numbers its statements on every connection from
-    0 on: one client would then run another one's statement with its own values. A pooler that knows prepared statements
-    (PgBouncer from 1.21 on, with ``max_prepared_statements``) gives them names of its own.
+    Clients share backends, and psycopg numbers statements from 0 on every connection, so one client could execute
+    another's statement with its own parameters. A pooler that supports prepared statements (PgBouncer 1.21 or newer
+    with ``max_prepared_statements``) renames them.
 
     Args:
-        connection: in autocommit mode. Of a pooler that knows them, it remembers one statement more.
+        connection: Must be in autocommit mode. On a supporting pooler, the probe leaves one prepared statement behind.
     """
     if not is_pooled(connection):
         return False
@@ -191,18 +193,18 @@ def shares_prepared(connection: psycopg.Connection[Any]) -> bool:
 
 # --- versions ------------------------------------------------------------------------------------------------------
 
-#: The oldest and the newest major version of PostgreSQL that this one was tried with.
+#: Oldest and newest tested PostgreSQL major versions.
 TRIED: Final = (14, 18)
 
 
 def check_server(version: int) -> None:
-    """Refuse a PostgreSQL that lacks what our statements need.
+    """Check that the PostgreSQL version is supported.
 
     Args:
         version: ``server_version_num``: 180001 is 18.1.
 
     Raises:
-        SettingsError: it is too old.
+        SettingsError: The server is too old.
     """
     oldest, newest = TRIED
     if version < oldest * 10_000:
@@ -215,7 +217,7 @@ def check_server(version: int) -> None:
 
 
 def migrations_path() -> Path:
-    """The script directory, for `version_locations` of an alembic of your own."""
+    """Return the migration directory, for `version_locations` in your own Alembic configuration."""
     installed = Path(__file__).parent / "migrations"
     return installed if installed.is_dir() else Path(__file__).parent.parent / "migrations"
 
@@ -233,17 +235,18 @@ def _config(branch: Branch, schema: str) -> Config:
 
 
 def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: float = 60.0) -> str:
-    """Bring the tables of one side to this version; safe when many processes do it at once. Returns the revision that they are at:
-    newer ones that this version can work with stay as they are.
+    """Migrate the outbox or consumer tables and return their revision.
+
+    Concurrent calls are safe. Tables at a newer, compatible revision are left unchanged.
 
     Args:
-        wait_seconds: how long to try where transactions at work hold the tables. Each try waits for 0.3 s, since all that
-            come meanwhile wait behind it.
+        wait_seconds: How long to retry while other transactions lock the tables. Each attempt waits only 0.3 s, because
+            new queries queue behind it.
 
     Raises:
-        SettingsError: the address or the schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
-        SchemaError: the tables were held all the time; nothing was changed.
-        psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL refused; nothing was changed.
+        SettingsError: The URL or schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
+        SchemaError: The tables stayed locked. Nothing was changed.
+        psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. Nothing was changed.
     """
     import sqlalchemy
 
@@ -283,28 +286,28 @@ def _is_held(error: BaseException) -> bool:
 
 
 def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
-    """The statements of `upgrade` on an empty database, for a person who runs them with psql."""
+    """Return a psql script equivalent to `upgrade` on an empty database."""
     return re.sub(r"[ \t]+\n", "\n", "".join(_statements(branch, schema, None, script=True)))
 
 
 def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | None = None) -> list[str]:
-    """The statements of `upgrade` one by one, for a transaction that somebody else has begun, and a schema that is there.
+    """Return the statements of `upgrade`, to run in the caller's transaction on an existing schema.
 
     Args:
-        since: the revision that the tables are at; None: there are none.
+        since: The current revision, or None if the tables do not exist.
     """
     written = _statements(branch, schema, since, script=False)
     return [text for text in written if any(line and not line.startswith("--") for line in text.splitlines())]
 
 
 def migration_lock(branch: Branch, schema: str) -> str:
-    """The statement that makes others wait who migrate the same tables, until the transaction ends."""
+    """Return a statement that blocks other migrations of the same tables until the transaction ends."""
     name = f"outbox-consumer migrate {branch} {check_schema(schema)}"
-    return f"SELECT pg_advisory_xact_lock(hashtextextended('{name}', 0))"  # no schema of ours has a quote in its name
+    return f"SELECT pg_advisory_xact_lock(hashtextextended('{name}', 0))"  # check_schema rejects quotes
 
 
 class _Written(io.StringIO):
-    """What alembic writes, statement by statement."""
+    """Collects Alembic's output as separate statements."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -325,8 +328,11 @@ def _statements(branch: Branch, schema: str, since: str | None, *, script: bool)
 
 
 def _upgrade(config: Config, revision: str, *, sql: bool = False) -> None:
-    """Alembic's, which is loaded only now: few processes migrate. It knows one migration at a time; where one of a user's own has
-    called us, it is given back what it had."""
+    """Run an Alembic upgrade.
+
+    Alembic is imported lazily, because few processes migrate. Its context is global, so it is restored afterwards in
+    case an application's migration is the caller.
+    """
     import alembic.command
     import alembic.context
     import alembic.op
@@ -341,22 +347,24 @@ def _upgrade(config: Config, revision: str, *, sql: bool = False) -> None:
 
 @lru_cache(maxsize=2)
 def head(branch: Branch) -> str:
-    """The revision this version of the code wants: the one that the last file of its migrations is called after."""
+    """Return the revision that this version requires, from the name of the last migration file."""
     return max(file.name for file in (migrations_path() / branch).glob(f"{branch}_*.py"))[: len(f"{branch}_0000")]
 
 
 def serves(revision: str | None, branch: Branch) -> bool:
-    """Whether tables of this revision are such as this version of the code wants, or newer ones that it can work with: of the same
-    thousand (docs/explanation/decisions.md). So in a deploy the old processes go on, and may start again."""
+    """Return whether `revision` is the required revision or a newer one in the same block of a thousand.
+
+    This lets old processes continue and restart during a deployment (docs/explanation/decisions.md).
+    """
     wanted = head(branch)
     return revision is not None and revision >= wanted and revision[:-3] == wanted[:-3]
 
 
 def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: str) -> str:
-    """See that the tables are there and serve this version, and that transactions can be had. Returns their revision.
+    """Check that the tables are compatible and transactions are available, and return the revision.
 
     Raises:
-        SchemaError: they are not; says what to run.
+        SchemaError: The tables are missing or incompatible. The message gives the remedy.
         SettingsError: PostgreSQL is too old, or a pooler is in statement mode.
     """
     check_server(connection.info.server_version)
@@ -387,7 +395,7 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
 
 
 def no_tables(branch: Branch, schema: str) -> SchemaError:
-    """The error for tables that are not there."""
+    """Build the error for missing tables."""
     return SchemaError(f"schema {schema!r} has no {branch} tables; run: {_migrate(branch, schema)}")
 
 
@@ -402,7 +410,10 @@ _OURS = re.compile(
 
 
 def include_object(item: Any, name: str | None, kind: str, _reflected: bool = True, _compared: Any = None) -> bool:
-    """For ``context.configure(include_object=…)`` in an alembic of your own: autogenerate leaves the tables of both sides
-    alone (partitions, version tables and indexes included). `outbox migrate` and `consumer migrate` look after them."""
+    """Exclude the outbox and consumer tables from Alembic autogenerate.
+
+    Pass this as ``context.configure(include_object=…)``. It also excludes partitions, version tables and indexes, all
+    of which `outbox migrate` and `consumer migrate` manage.
+    """
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
     return table is None or not _OURS.fullmatch(table)

@@ -1,8 +1,8 @@
-"""Settings of the producer's side, and what both sides' settings are made of: frozen, validated when built.
+"""Producer settings and the base class shared with consumers. Settings are frozen and validated on construction.
 
-Values come from keyword arguments, else from the environment: ``DATABASE_URL`` and ``REDIS_URL``, then one variable a
-field with the prefix ``OUTBOX_``. The environment is read when a settings object is built, never on import. Addresses
-hold passwords: they are secrets here, and no error, repr or log shows them. They may come from files, too: ``DATABASE_URL_FILE``.
+Keyword arguments override the environment: ``DATABASE_URL``, ``REDIS_URL``, and one ``OUTBOX_`` variable per field. The
+environment is read on construction, never on import. Connection URLs contain passwords, so they never appear in errors,
+reprs or logs. They can also be read from files, as with ``DATABASE_URL_FILE``.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _SECOND = 1.0
 
 
 def check_schema(name: str) -> str:
-    """Return `name` if it can be a schema of ours: letters, digits and ``_ - . $`` and spaces, at most 63 bytes.
+    """Validate and return a schema name: letters, digits, ``_ - . $`` and spaces, at most 63 bytes.
 
     Raises:
-        SettingsError: it cannot.
+        SettingsError: The name is invalid or starts with ``pg_``.
     """
     if not isinstance(name, str) or not _SCHEMA.fullmatch(name) or len(name.encode()) > 63:
         raise SettingsError(
@@ -44,10 +44,10 @@ def check_schema(name: str) -> str:
 
 
 def check_role_prefix(prefix: str) -> str:
-    """Return `prefix` if names of roles and users may begin with it; they then need no quotes anywhere.
+    """Validate and return a prefix for role and user names. Valid names never need quoting.
 
     Raises:
-        SettingsError: they may not.
+        SettingsError: The prefix is invalid.
     """
     if not re.fullmatch(r"(?!pg_)[a-z][a-z0-9_]{0,39}", prefix):
         raise SettingsError(
@@ -57,10 +57,10 @@ def check_role_prefix(prefix: str) -> str:
 
 
 def check_prefix(prefix: str) -> str:
-    """Return `prefix` if Redis' keys may begin with it: braces, say, would part a queue's keys on a cluster.
+    """Validate and return a Redis key prefix. Braces, for example, would split a queue's keys across cluster slots.
 
     Raises:
-        SettingsError: they may not.
+        SettingsError: The prefix is invalid.
     """
     if not isinstance(prefix, str) or not re.fullmatch(_KEY_PREFIX, prefix):
         raise SettingsError(f"prefix: must match {_KEY_PREFIX}, is {prefix!r}")
@@ -68,10 +68,10 @@ def check_prefix(prefix: str) -> str:
 
 
 def database_address(url: str) -> str:
-    """A PostgreSQL address as libpq takes it: a URL (also SQLAlchemy's ``postgresql+psycopg://``) or ``key=value``.
+    """Normalize a PostgreSQL URL (including ``postgresql+psycopg://``) or ``key=value`` string for libpq.
 
     Raises:
-        SettingsError: it is malformed; the address is not shown, since it may hold a password.
+        SettingsError: The URL is malformed. The message omits it because it may contain a password.
     """
     address = re.sub(r"^postgres(ql)?(\+\w+)?://", "postgresql://", url)
     try:
@@ -81,17 +81,20 @@ def database_address(url: str) -> str:
     for password in (parts.get("password") or os.environ.get("PGPASSWORD"), parts.get("sslpassword")):
         remember(password)
     hosts = str(parts.get("host") or "").split(",")
-    if any("@" in host[1:] and not host.startswith("/") for host in hosts):  # of the password, which errors would show
+    if any("@" in host[1:] and not host.startswith("/") for host in hosts):  # errors would leak part of the password
         raise SettingsError("DATABASE_URL: has an @ in the name of its host; one in a password is written %40")
     return address
 
 
 def redis_address(url: str) -> str:
-    """A Redis or Valkey URL: ``redis://``, ``rediss://``, ``unix://``, ``redis+cluster://host:port,host:port``,
-    ``redis+sentinel://host:port,host:port/service/0``, both also as ``rediss+…``; or the same with ``valkey``.
+    """Validate and normalize a Redis or Valkey URL.
+
+    Accepts ``redis://``, ``rediss://``, ``unix://``, ``redis+cluster://host:port,host:port`` and
+    ``redis+sentinel://host:port,host:port/service/0``, the last two also as ``rediss+…``. ``valkey`` may replace
+    ``redis`` in any scheme.
 
     Raises:
-        SettingsError: it is malformed; the address is not shown, since it may hold a password.
+        SettingsError: The URL is malformed. The message omits it because it may contain a password.
     """
     address = re.sub(r"^valkey(s?(?:\+\w+)?)://", r"redis\1://", url)
     try:
@@ -147,10 +150,10 @@ Lanes = Annotated[dict[str, int], NoDecode, BeforeValidator(_lanes)]
 
 
 class Settings(BaseSettings):
-    """What both sides need to know. Errors name the variable and the rule, and never show a value that may be secret.
+    """Settings shared by the relay and consumers. Errors name the variable and the rule, and never show secrets.
 
     Raises:
-        SettingsError: a value is missing, malformed or contradicts another.
+        SettingsError: A value is missing, malformed or conflicts with another.
     """
 
     model_config = SettingsConfigDict(
@@ -159,42 +162,41 @@ class Settings(BaseSettings):
 
     # --- Servers
 
-    #: PostgreSQL: a URL (`postgresql://` or `postgresql+psycopg://`, which SQLAlchemy's `create_engine` wants) or
-    #: libpq's key=value form. No default.
+    #: PostgreSQL connection URL (`postgresql://`, or `postgresql+psycopg://` as for SQLAlchemy's `create_engine`) or
+    #: libpq key=value string. No default.
     database_url: DatabaseUrl = Field(default=..., validation_alias="DATABASE_URL")
-    #: Redis or Valkey URL: of a server, a cluster or sentinels (docs/operations/cluster.md). No default.
+    #: Redis or Valkey URL of a server, a cluster or sentinels (docs/operations/cluster.md). No default.
     redis_url: RedisUrl = Field(default=..., validation_alias="REDIS_URL")
-    #: Longest time to wait for Redis' answer, in seconds, beyond what a blocking read waits by itself. Together with
-    #: `…_BACKOFF_MAX_SECONDS` it is how long work may stand still after Redis is back. Default 3.
+    #: Redis response timeout, in seconds, added to the duration of a blocking read. Together with
+    #: `…_BACKOFF_MAX_SECONDS`, it bounds the time to resume after Redis recovers. Default 3.
     redis_timeout_seconds: float = Field(default=3 * _SECOND, gt=0, le=300)
-    #: Longest pause between tries while Redis or PostgreSQL fails, in seconds; pauses grow from 0.05 with jitter.
-    #: Default 1.
+    #: Maximum delay between retries while Redis or PostgreSQL is unavailable, in seconds. The delay grows from 0.05,
+    #: with jitter. Default 1.
     backoff_max_seconds: float = Field(default=_SECOND, gt=0, le=60)
-    #: Put before every Redis key, so that installations can share a server. Default: nothing.
+    #: Prefix for every Redis key, so that installations can share a server. Default: none.
     key_prefix: str = Field(
         default="",
         pattern=f"^{_KEY_PREFIX}$",
         validation_alias="OUTBOX_KEY_PREFIX",
     )
-    #: Lanes (streams) a topic is spread over by hash of the key: `payments=8,orders=2`. It cannot be changed while the
-    #: outbox keeps events of the topic: use a new topic. Default: one lane each.
+    #: Number of lanes (streams) per topic, selected by a hash of the key: `payments=8,orders=2`. It cannot be changed
+    #: while the outbox retains events of the topic; use a new topic instead. Default: one lane each.
     lanes: Lanes = Field(default_factory=dict, validation_alias="OUTBOX_LANES")
 
     # --- Commands
 
-    #: Whether `outbox relay` and `consumer run` refuse to start where the doctor finds danger
-    #: (docs/reference/doctor.md#startup-checks), and wait for servers that do not answer, instead of warning in the log.
-    #: The same as `--strict`. Default: no.
+    #: Make `outbox relay` and `consumer run` wait for unavailable servers, and refuse to start instead of logging a
+    #: warning if a startup check finds an unsafe condition (docs/reference/doctor.md#startup-checks). Same as
+    #: `--strict`. Default: no.
     strict: bool = False
-    #: Port at which `/livez`, `/readyz` and `/metrics` are served (docs/operations/monitoring.md). Work does not depend on it:
-    #: while the port is taken, the log says so (action `monitor_waits`), and it is tried again every 5 s. Default: none, so
-    #: that nothing is served.
+    #: Port for `/livez`, `/readyz` and `/metrics` (docs/operations/monitoring.md). If the port is in use, the process
+    #: continues working, logs `monitor_waits` and retries every 5 s. Default: none (disabled).
     http_port: int | None = Field(default=None, ge=1, le=65_535)
-    #: Address to listen at. Whoever can reach it can read what is served; `0.0.0.0` is for a container whose network is
-    #: closed. Default 127.0.0.1.
+    #: Listen address. The endpoints are unauthenticated, so use `0.0.0.0` only in a container on a private network.
+    #: Default 127.0.0.1.
     http_host: str = Field(default="127.0.0.1", min_length=1)
-    #: After how long without progress a loop stands still, so that `/livez` fails, in seconds. A handler with a longer
-    #: `timeout_seconds` has that long. Default 30.
+    #: Seconds without progress after which a loop counts as stalled and `/livez` fails. A handler's `timeout_seconds`
+    #: applies instead if it is longer. Default 30.
     standstill_seconds: float = Field(default=30 * _SECOND, gt=0, le=86_400)
 
     #: Environment prefix, for error messages.
@@ -240,57 +242,56 @@ class RelaySettings(Settings):
 
     #: Schema of the outbox tables. Default `public`.
     schema_name: SchemaName = Field(default="public", validation_alias="OUTBOX_SCHEMA")
-    #: Positions in one partition of the outbox. Whole partitions are dropped, never rows. Default 1,000,000.
+    #: Positions per outbox partition. Retention drops whole partitions. Default 1,000,000.
     partition_rows: int = Field(default=1_000_000, ge=1000, le=1_000_000_000)
     #: Empty partitions kept ahead of the newest position. Default 3.
     partitions_ahead: int = Field(default=3, ge=1, le=100)
 
-    # --- Batches and pauses
+    # --- Batching and polling
 
-    #: Most events in a batch: one Redis script call for each stream it touches, 7 to 10 µs an event during which Redis
-    #: serves nobody else. Where events are spread over many streams, batches have up to 10,000. Default 2000.
+    #: Maximum events per batch. A batch takes one script call per stream, which blocks Redis for 7 to 10 µs per event.
+    #: When events are spread over many streams, batches grow up to 10,000. Default 2000.
     batch_rows: int = Field(default=2000, ge=1, le=10_000)
-    #: Payload bytes after which a batch ends (the event that reaches it is still part of it). Default 4 MiB.
+    #: Payload limit per batch, in bytes. The event that reaches the limit is included. Default 4 MiB.
     batch_bytes: int = Field(default=4 * DEFAULT_MAX_PAYLOAD_BYTES, ge=1024, le=64 * DEFAULT_MAX_PAYLOAD_BYTES)
-    #: Shortest and longest pause between looks at the outbox, in seconds. Between them it is a tenth of the time for which nothing
-    #: has come. A look at an idle outbox costs two index probes a partition. Defaults 0.002 and 0.1.
+    #: Minimum and maximum outbox poll interval, in seconds. Within these bounds, the interval is a tenth of the idle
+    #: time. An idle poll costs two index probes per partition. Defaults 0.002 and 0.1.
     poll_min_seconds: float = Field(default=0.002, gt=0, le=10)
     poll_max_seconds: float = Field(default=0.1, gt=0, le=60)
-    #: How often the streams' markers are looked at, so that a loss in Redis is repaired without waiting for the next
-    #: event; also how often a relay that stands by looks whether it is needed. Default 1.
+    #: Seconds between checks of the stream markers, which detect Redis data loss without waiting for the next event.
+    #: Also the poll interval of a standby relay. Default 1.
     check_seconds: float = Field(default=_SECOND, gt=0, le=60)
 
-    # --- What is kept
+    # --- Retention
 
-    #: How long the outbox keeps events that are published and acknowledged, in seconds: for replay, reconciliation and
-    #: repair. Consumers compare it with how long they remember. Events of which a group has not acknowledged all are
-    #: kept for longer, and then consumers' ledgers remember for longer, too. Default 7 days.
+    #: How long the outbox retains published and acknowledged events for replay, reconciliation and repair, in seconds.
+    #: Consumers check their ledger retention against it. Events that a group has not acknowledged are retained longer,
+    #: which also extends ledger retention. Default 7 days.
     retention_seconds: int = Field(default=7 * 86_400, ge=60, le=10 * 365 * 86_400)
-    #: How long streams keep entries that every group has acknowledged, in seconds. Consumers count it in with how long
-    #: they must remember: a group that is made anew gets what is there. Default 60.
+    #: How long streams retain entries that every group has acknowledged, in seconds. It counts toward the required
+    #: ledger retention, because a recreated group receives these entries again. Default 60.
     stream_keep_seconds: float = Field(default=60 * _SECOND, ge=0, le=365 * 86_400)
-    #: How often the groups' progress is looked at and streams are trimmed, in seconds. Default 5.
+    #: Interval for recording group progress and trimming streams, in seconds. Default 5.
     trim_seconds: float = Field(default=5 * _SECOND, gt=0, le=3600)
 
-    # --- When Redis fills up
+    # --- Backpressure
 
-    #: Unacknowledged entries of one stream beyond which the relay pauses it; the outbox holds the rest. What is on its
-    #: way then, three batches at most, still goes out. Default 1,000,000.
+    #: Number of unacknowledged entries above which the relay pauses a stream. Later events stay in the outbox, but up
+    #: to three batches in flight are still published. Default 1,000,000.
     max_stream_length: int = Field(default=1_000_000, ge=1)
-    #: Share of Redis' maxmemory in use beyond which the relay pauses all streams. All relays of an outbox should have
-    #: the same two limits: what one pauses, one with a higher limit lets go on. Default 0.8.
+    #: Fraction of Redis `maxmemory` above which the relay pauses all streams. Use the same two limits on all relays of
+    #: an outbox, or one with a higher limit resumes the streams that another paused. Default 0.8.
     max_memory_share: float = Field(default=0.8, gt=0, le=1)
 
     # --- Replicas and disks
 
-    #: Replicas that must have a batch before the next is published (`WAIT`). See
+    #: Number of replicas that must acknowledge a batch before the next is published (`WAIT`). See
     #: docs/reference/settings.md#waiting-for-replicas-and-disks. Default 0.
     wait_replicas: int = Field(default=0, ge=0, le=100)
-    #: Whether it must also be on disk (`WAITAOF`: Redis 7.2 or newer, or Valkey): `local` on the server's, `all` on
-    #: that of `OUTBOX_WAIT_REPLICAS` replicas as well. Default `no`.
+    #: Whether a batch must also be on disk (`WAITAOF`: Redis 7.2 or newer, or Valkey): `local` on the primary, `all`
+    #: also on `OUTBOX_WAIT_REPLICAS` replicas. Default `no`.
     wait_aof: Literal["no", "local", "all"] = "no"
-    #: How long to wait for either before it counts as a failure, after which the relay pauses and waits again.
-    #: Default 2.
+    #: Timeout for `WAIT` and `WAITAOF`, in seconds. After a timeout, the relay backs off and waits again. Default 2.
     wait_timeout_seconds: float = Field(default=2 * _SECOND, ge=0.001, le=60)
 
     def model_post_init(self, context: Any) -> None:
@@ -304,26 +305,25 @@ class RelaySettings(Settings):
 
 
 class DashboardSettings(RelaySettings):
-    """Settings of `outbox dashboard`, which shows what a relay with the others of these would find."""
+    """Settings of `outbox dashboard`. The inherited relay settings select the outbox to display."""
 
-    # --- The pages
+    # --- Web interface
 
-    #: What people log in with, at least 16 characters. Default: made at the start, and printed with the address.
+    #: Login token, at least 16 characters. Default: generated at startup and printed with the URL.
     dashboard_token: Annotated[SecretStr, Field(min_length=16)] | None = None
-    #: Where it listens (``--host``). It speaks no TLS: who is to reach it from other machines does by a proxy with HTTPS. Default
-    #: ``127.0.0.1``, which only this machine can reach.
+    #: Listen address (``--host``). The dashboard does not support TLS; use an HTTPS proxy for remote access. Default
+    #: ``127.0.0.1`` (local access only).
     dashboard_host: str = Field(default="127.0.0.1", min_length=1)
-    #: Its port (``--port``); 0: any that is free. Default 8650.
+    #: Listen port (``--port``); 0 selects a free port. Default 8650.
     dashboard_port: int = Field(default=8650, ge=0, le=65_535)
-    #: The address by which browsers reach it, where it is another than host and port say, as through a proxy:
-    #: ``https://ops.example.com/outbox``. Requests for names that are neither this one nor ``localhost`` are refused; IP addresses
-    #: always do. Default: none.
+    #: External URL, if it differs from the host and port, as behind a proxy: ``https://ops.example.com/outbox``.
+    #: Requests are accepted only for this host name, ``localhost`` and IP addresses. Default: none.
     dashboard_url: str | None = Field(default=None, pattern=r"^https?://[A-Za-z0-9.-]+(:\d{1,5})?(/[\w./-]*)?$")
-    #: Only show, and refuse to change anything (``--read-only``). Default: no.
+    #: Reject all changes (``--read-only``). Default: no.
     dashboard_read_only: bool = False
 
 
-#: Read by commands, or by tests, and no field of settings.
+#: Variables that commands or tests read directly.
 _OTHERS = frozenset(
     {
         "OUTBOX_DATABASE_URL",
@@ -333,20 +333,22 @@ _OTHERS = frozenset(
         "CONSUMER_LOG_FORMAT",
     }
 )
-#: What Kubernetes sets in every container for a service that is called like us.
+#: Variables that Kubernetes injects for a service whose name matches a settings prefix.
 _KUBERNETES = re.compile(r".*_SERVICE_(HOST|PORT(_\w+)?)|.*_PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?")
 
 
 def unknown_variables(*read: type[Settings]) -> dict[str, str | None]:
-    """Variables of the environment that begin like those of the settings `read`, and that none of them reads: a setting
-    that is misspelled would go without notice. With the name that was most likely meant, if one is near."""
+    """Find misspelled settings: variables that have the prefix of a class in `read` but match no field.
+
+    Each maps to the closest valid name, or None.
+    """
     documented = {settings.variable(field) for settings in read for field in settings.model_fields}
     known = (
         documented | _OTHERS | {settings.prefix + field.upper() for settings in read for field in settings.model_fields}
     )
-    known |= {DashboardSettings.variable(field) for field in DashboardSettings.model_fields}  # of whoever shares ours
+    known |= {DashboardSettings.variable(field) for field in DashboardSettings.model_fields}  # shared prefix
     ours = tuple(settings.prefix for settings in read)
-    names = {name: name.upper() for name in sorted(os.environ)}  # in either case, as the settings read them
+    names = {name: name.upper() for name in sorted(os.environ)}  # settings are case-insensitive
     return {
         name: _nearest(upper, sorted(documented))
         for name, upper in names.items()
@@ -357,7 +359,7 @@ def unknown_variables(*read: type[Settings]) -> dict[str, str | None]:
 def _nearest(name: str, documented: list[str]) -> str | None:
     rest = name.partition("_")[2]
     by_rest = {each.partition("_")[2]: each for each in documented}
-    if rest in by_rest:  # it is a setting of the other side
+    if rest in by_rest:  # wrong prefix
         return by_rest[rest]
     if near := get_close_matches(name, documented, 1, cutoff=0.8):
         return near[0]
@@ -365,10 +367,10 @@ def _nearest(name: str, documented: list[str]) -> str | None:
 
 
 def address_from_environment(variable: str) -> str | None:
-    """The value of a variable that holds an address, or of the file that ``…_FILE`` names; None: neither is set.
+    """Return a connection URL from `variable` or the file named by ``…_FILE``, or None if neither is set.
 
     Raises:
-        SettingsError: both are, or the file is empty or cannot be read.
+        SettingsError: Both are set, or the file is empty or unreadable.
     """
     value, file = os.environ.get(variable), os.environ.get(f"{variable}_FILE")
     if not file:
@@ -396,10 +398,10 @@ def _not_set(variable: str) -> str:
 
 
 def database_url_from_environment() -> str:
-    """``DATABASE_URL``, or what ``DATABASE_URL_FILE`` holds, for commands that need nothing else.
+    """Read ``DATABASE_URL`` or ``DATABASE_URL_FILE``, for commands that need no other settings.
 
     Raises:
-        SettingsError: it is not set or malformed.
+        SettingsError: The URL is missing or malformed.
     """
     url = address_from_environment("DATABASE_URL")
     if not url:

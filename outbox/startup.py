@@ -1,7 +1,7 @@
-"""What the commands that run for long do first: look with the doctor's eyes, and speak of it before it hurts.
+"""Run the doctor's checks when a long-running command starts.
 
-Without ``strict`` nothing waits for the look: it is taken beside the work by a thread of its own, as soon as the servers
-answer, and what is dangerous is one line of the log. With it nothing is started before the look was taken, or at all.
+By default they run in a background thread as soon as the servers respond, and each unsafe condition is logged once.
+With ``strict``, the command starts only after the checks pass.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from outbox.retry import Stop
 
 _log = logging.getLogger(__name__)
 
-#: Pause before the next look while a server does not answer: the first, and the longest beside the work and before it.
+#: Retry delays while a server is unavailable: initial, maximum in the background, and maximum in strict mode.
 _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS, _WAITING_PAUSE_SECONDS = 0.5, 30.0, 2.0
-#: How long the end of the command waits for a look under way.
+#: How long shutdown waits for a running check.
 _LAST_WORDS_SECONDS = 0.2
 
 
 @contextlib.contextmanager
 def examined(look: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> Iterator[None]:
-    """Take the look once: before the block where it is strict, else beside it.
+    """Run the startup checks once: before the block if `strict`, otherwise concurrently with it.
 
     Args:
-        look: makes the findings, those about servers that do not answer among them.
-        strict: what is dangerous keeps the block from being entered; a server that does not answer is waited for.
-        stopping: set when the command is to end.
+        look: Returns the findings, including those for unavailable servers.
+        strict: Wait for unavailable servers, and do not enter the block on an unsafe condition.
+        stopping: Set on shutdown.
 
     Raises:
-        NotStarted: strict, and something is dangerous.
+        NotStarted: A strict check found an unsafe condition.
     """
     if strict:
         examine(look, strict=True, stopping=stopping)
@@ -51,10 +51,10 @@ def examined(look: Callable[[], list[Finding]], *, strict: bool, stopping: Stop)
 
 
 def examine(look: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> None:
-    """The look of `examined` alone; not strict, it says what it finds and has no errors.
+    """Run the startup checks in this thread. Unless `strict`, findings and errors are only logged.
 
     Raises:
-        NotStarted: strict, and something is dangerous.
+        NotStarted: A strict check found an unsafe condition.
     """
     if strict:
         if dangers := _look(look, stopping, strict=True):
@@ -63,12 +63,15 @@ def examine(look: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) 
         return
     try:
         _look(look, stopping, strict=False)
-    except Exception:  # a doctor who stumbles must not end the work
+    except Exception:  # a broken check must not stop the process
         _log.exception("the check at the start failed", extra={"action": "start_check_failed"})
 
 
 def _look(look: Callable[[], list[Finding]], stopping: Stop, *, strict: bool) -> list[Finding]:
-    """Look until every server has answered, and say each danger once; strict: until the first ones are seen."""
+    """Check until every server has responded, logging each unsafe condition once.
+
+    If `strict`, return the first unsafe conditions immediately instead.
+    """
     told: dict[str, Finding] = {}
     waiting: set[str] = set()
     pause = _PAUSE_SECONDS

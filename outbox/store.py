@@ -1,20 +1,21 @@
-"""All SQL of the producer's side: the insert of the writer, and how the relay reads the outbox without touching it.
+"""Producer-side SQL: the writer's insert and the relay's queries.
 
 Invariants:
 
-* Rows of the outbox are inserted once and never updated or deleted. (Two exceptions: `outbox.partitions` moves rows out of
-  the default partition unchanged, and `outbox.moves` replaces the transaction ids of another cluster.)
-* The relay reads **windows between two snapshots**: the rows visible in `snap` and not in `prev`, ordered by position.
-  Ids are handed out before commit, so neither a last id nor a lowest running transaction will do: the first loses
-  what commits late, the second stops for any open transaction and breaks the order of a key. In a window nothing is
-  lost, since every committed row is visible in some snapshot for the first time; and one key's events keep commit order,
-  since two transactions that change a key wait for each other: the later one's event is never visible in an earlier
-  window, and has the higher position inside one. The idea is that of PgQ.
-* A **sealed** batch is (prev, snap, after, last]: reading it again gives the same rows in the same order, since
+* Outbox rows are inserted once and stay unchanged until retention removes them. There are two exceptions:
+  `outbox.partitions` moves rows out of the default partition, and `outbox.moves` replaces the transaction IDs of
+  another cluster.
+* The relay reads **windows between two snapshots**, as PgQ does: the rows visible in `snap` and not in `prev`, ordered
+  by position. Positions are assigned before commit, so a last-position cursor would miss late commits. Reading up to
+  the oldest running transaction would stall on any open transaction and break per-key order.
+* Windows miss nothing, because every committed row first becomes visible in some snapshot. They preserve per-key commit
+  order, because transactions that change the same key block each other: the later event is never in an earlier window,
+  and has the higher position within a window.
+* A **sealed** batch is (prev, snap, after, last]. Every read returns the same rows in the same order, because
   visibility in a given snapshot never changes.
-* ``outbox_batch.seq`` is dense and unique: of two relays that seal the same number one fails, whatever it believes.
+* ``outbox_batch.seq`` is unique and has no gaps. If two relays seal the same number, one fails.
 
-Every name is qualified with the schema; everything works in autocommit, through a transaction pooler, and with an empty
+All names are schema-qualified. The statements work in autocommit mode, through a transaction pooler, and with an empty
 search_path.
 """
 
@@ -46,7 +47,7 @@ Connection = psycopg.Connection[Any]
 Row = tuple[Any, ...]  #: `outbox.envelope.ROW`, then position and topic
 KEY, POSITION, TOPIC = ROW.index("key"), len(ROW), len(ROW) + 1
 
-#: Events that `Store.look` gets with one statement.
+#: Maximum events that `Store.look` fetches in a single statement.
 _FEW: Final = 20
 #: A snapshot in which nothing is visible.
 BEGINNING: Final = "1:1:"
@@ -65,7 +66,7 @@ _SELECTED: Final = (
     " AND (%(positions)s::bigint[] IS NULL OR position = ANY (%(positions)s::bigint[]))"
     " AND (%(since)s::timestamptz IS NULL OR created_at >= %(since)s)"
     " AND (%(until)s::timestamptz IS NULL OR created_at < %(until)s)"
-    # Of a range of batches: what the last one and those before have, and those before the first have not.
+    # Batch range: rows sealed up to the last batch, excluding those sealed before the first.
     " AND (%(prev)s::pg_snapshot IS NULL OR xid >= pg_snapshot_xmin(%(prev)s::pg_snapshot)"
     " AND NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot)"
     " AND (position > %(batch_after)s::bigint OR NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot))"
@@ -79,9 +80,9 @@ _BATCH: Final = "b.seq, b.token::text, b.epoch, b.prev::text, b.snap::text, b.af
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Where the relay reads: rows visible in `snap` and not in `prev`, at positions above `after`.
+    """The relay's read cursor: rows visible in `snap` and not in `prev`, at positions above `after`.
 
-    `open` says whether there may be such rows; a closed window only remembers `prev`.
+    `open` is true if such rows may remain. A closed window only carries `prev` forward.
     """
 
     prev: str
@@ -106,7 +107,7 @@ class Batch:
 
     @property
     def rest(self) -> Window:
-        """Where to read on after this batch."""
+        """The window from which to continue after this batch."""
         if self.done:
             return Window(prev=self.snap, snap=self.snap, after=self.last, open=False)
         return Window(prev=self.prev, snap=self.snap, after=self.last, open=True)
@@ -123,7 +124,7 @@ class StreamPart:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A consumer group of a stream; everything of the stream up to the batch `acked` is acknowledged by it."""
+    """A consumer group, which has acknowledged its stream up to batch `acked`."""
 
     stream: str
     name: str
@@ -132,10 +133,10 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """What is compared with a ledger.
+    """The event fields that reconciliation compares with a ledger.
 
     Attributes:
-        run_at: of a job, when it is to run, as its producer has it; None: at once.
+        run_at: A job's scheduled time as the producer wrote it, or None to run immediately.
     """
 
     id: uuid.UUID
@@ -147,11 +148,11 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class OutboxRow:
-    """An event as the outbox has it, but for its payload.
+    """An outbox row without its payload.
 
     Attributes:
-        xid: the transaction that recorded it.
-        run_at: of a job, when it is to run; as in `Recorded`.
+        xid: ID of the recording transaction.
+        run_at: See `Recorded`.
     """
 
     id: uuid.UUID
@@ -166,7 +167,7 @@ class OutboxRow:
     recorded_at: datetime
 
 
-#: Makes an `OutboxRow`.
+#: Selects the fields of `OutboxRow`.
 _OUTBOX_ROW: LiteralString = """
     SELECT event_id, position, xid::text, topic, type, key, version, octet_length(data),
            CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, created_at
@@ -175,7 +176,7 @@ _OUTBOX_ROW: LiteralString = """
 
 @dataclass(frozen=True, slots=True)
 class SealedBatch:
-    """A batch as a person sees it."""
+    """A batch summary for display."""
 
     seq: int
     events: int
@@ -184,7 +185,7 @@ class SealedBatch:
 
 @dataclass(frozen=True, slots=True)
 class LedgerRow:
-    """What a consumer's ledger says of an event: ``applied``, ``waiting``, ``dead``, …"""
+    """An event's outcome in a consumer's ledger: ``applied``, ``waiting``, ``dead``, …"""
 
     consumer: str
     outcome: str
@@ -193,13 +194,13 @@ class LedgerRow:
 
 @dataclass(frozen=True, slots=True)
 class PutAside:
-    """A dead letter, or an event that waits in the consumer's tables.
+    """A dead letter, or an event that is parked or scheduled for retry.
 
     Attributes:
-        number: by which `consumer dead` and `consumer waiting` know it.
-        stream: where it came from.
-        last_failed_at: of a dead letter, when it was put aside.
-        next_attempt_at: None: it is a dead letter.
+        number: The row ID used by `consumer dead` and `consumer waiting`.
+        stream: The source stream.
+        last_failed_at: For a dead letter, the time it was dead-lettered.
+        next_attempt_at: None for a dead letter.
     """
 
     consumer: str
@@ -216,7 +217,7 @@ class PutAside:
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """How many events of a topic are selected, when the oldest and the newest of them were recorded, and the last position."""
+    """A topic's selected events: their count, range of recording times and last position."""
 
     topic: str
     events: int
@@ -227,7 +228,7 @@ class Chosen:
 
 @dataclass(frozen=True, slots=True)
 class StreamHead:
-    """The newest batch that a stream is made of, and over how many lanes its topic was spread then."""
+    """A stream's newest batch, and the topic's lane count when it was sealed."""
 
     stream: str
     seq: int
@@ -237,7 +238,7 @@ class StreamHead:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Why the relay publishes nothing to a stream (``memory`` or ``length``), and for how long it has not."""
+    """The reason (``memory`` or ``length``) and duration of a stream's pause."""
 
     reason: str
     seconds: float
@@ -245,7 +246,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class GroupProgress:
-    """How long a declared group has acknowledged nothing, and how many events it has not acknowledged."""
+    """A declared group's time since its last progress, and its number of unacknowledged events."""
 
     stream: str
     name: str
@@ -254,7 +255,7 @@ class GroupProgress:
 
 
 class Store:
-    """The statements, for one schema. Connections are in autocommit mode and passed in by the caller."""
+    """The queries for one schema. The caller supplies connections in autocommit mode."""
 
     def __init__(self, schema: str = "public") -> None:
         self.schema = schema
@@ -286,19 +287,21 @@ class Store:
     # --- reading the outbox ---
 
     def plan_once(self, connection: Connection) -> None:
-        """Have prepared statements planned once, and not for the parameters of each call: with partitions, that takes three times as long
-        as what they do. Since it may happen while tables are small, only indexes come into question."""
+        """Force generic plans, because planning over partitions takes three times as long as execution.
+
+        Only index scans are enabled, since a plan may be cached while the tables are still small.
+        """
         connection.execute(
             "SELECT set_config(name, value, false) FROM (VALUES ('plan_cache_mode', 'force_generic_plan'), "
             "('enable_seqscan', 'off'), ('enable_bitmapscan', 'off'), ('enable_sort', 'off'), ('jit', 'off')) AS settings (name, value)"
         )
 
     def advance(self, connection: Connection, window: Window) -> Window:
-        """The next window after a closed one: open if anything has become visible since, else with a newer `prev`.
+        """Return the window after a closed one: open if new rows are visible, otherwise closed with a newer `prev`.
 
-        Uses outbox_xid twice (two probes for a partition when idle); locks nothing. The two bounds matter: without them
-        a bulk transaction's uncommitted rows would be walked by every look. MATERIALIZED keeps the planner from walking
-        the primary key for the smallest position.
+        Scans outbox_xid twice (two probes per partition when idle) and locks no rows. Both xid bounds are needed, or
+        every poll would scan a bulk transaction's uncommitted rows. MATERIALIZED prevents the planner from scanning the
+        primary key for the minimum position.
         """
         row = connection.execute(
             self._sql("""
@@ -324,8 +327,7 @@ class Store:
     def look(
         self, connection: Connection, window: Window, rows: int, size_bytes: int
     ) -> tuple[Window, list[Row], bool]:
-        """The next window after a closed one, and its first `page`: where there is little, which is then on its way sooner, by one
-        statement. The rows are found as by `advance`."""
+        """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency."""
         found = self._rows(
             connection,
             self._sql("""
@@ -357,13 +359,16 @@ class Store:
         return window, *self.page(connection, window, rows, size_bytes)
 
     def page(self, connection: Connection, window: Window, rows: int, size_bytes: int) -> tuple[list[Row], bool]:
-        """The next rows of an open window, at most `rows` and up to the one that reaches `size_bytes` of payload, and whether
-        they are its last. Walks the primary key from `after`; locks nothing."""
+        """Return the next rows of an open window, and whether they are its last.
+
+        Stops at `rows` rows, or after the row that reaches `size_bytes` of payload. Scans the primary key from `after`
+        and locks no rows.
+        """
         parameters = {
             "after": window.after, "prev": window.prev, "snap": window.snap, "rows": rows,
             "bytes": size_bytes, "share": size_bytes // rows,
         }  # fmt: skip
-        # Where no payload is over its share there is nothing to add up, and that costs half as much.
+        # If no payload exceeds its share of the limit, skip the running total, which doubles the cost.
         found = self._rows(
             connection,
             self._sql("""
@@ -390,7 +395,7 @@ class Store:
         return found, len(found) < rows and found[-1][-1] < size_bytes
 
     def read_again(self, connection: Connection, batch: Batch, topic: str) -> list[Row]:
-        """The rows of a sealed batch that are of one topic, in order. Walks the primary key between two positions."""
+        """Return one topic's rows of a sealed batch, in order. Scans a primary key range."""
         return self._rows(
             connection,
             self._sql("""
@@ -412,10 +417,10 @@ class Store:
     # --- batches ---
 
     def seal(self, connection: Connection, batch: Batch, parts: Sequence[StreamPart]) -> Batch:
-        """Seal a batch (its token is made here) with what it brings to each stream; durable when it returns.
+        """Durably seal a batch with its per-stream counts, and return it with its generated token.
 
         Raises:
-            AlreadySealed: another relay has sealed this number, perhaps so long ago that retention has deleted it.
+            AlreadySealed: Another relay sealed this number, even if retention has since deleted that batch.
         """
         try:
             row = connection.execute(
@@ -452,20 +457,22 @@ class Store:
         return None if moves.locate(connection, self.schema).moved else self.newest(connection)
 
     def oldest_seq(self, connection: Connection) -> int | None:
-        """The oldest batch that is still there. Walks outbox_batch_pkey."""
+        """Return the oldest retained batch number. Uses outbox_batch_pkey."""
         row = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}")).fetchone()
         assert row is not None
         return None if row[0] is None else int(row[0])
 
     def token(self, connection: Connection, seq: int) -> str | None:
-        """The token of a batch, None if it is not there. Uses outbox_batch_pkey."""
+        """Return a batch's token, or None if the batch does not exist. Uses outbox_batch_pkey."""
         query = self._sql("SELECT token::text FROM {outbox_batch} WHERE seq = %s AND {fence}")
         row = connection.execute(query, (seq,)).fetchone()
         return row[0] if row else None
 
     def ours(self, connection: Connection, labels: Iterable[str]) -> set[str]:
-        """Those labels (`Marker.label`) that are of a batch of this outbox, or of one older than those kept. Uses
-        outbox_batch_pkey."""
+        """Return the labels (`Marker.label`) that match a batch of this outbox or predate its retained batches.
+
+        Uses outbox_batch_pkey.
+        """
         pairs = [(int(seq), token) for seq, _, token in (label.partition(":") for label in labels)]
         pairs = [(seq, token) for seq, token in pairs if seq < 2**63]
         if not pairs:
@@ -483,7 +490,7 @@ class Store:
     def batches_after(
         self, connection: Connection, stream: str, seq: int, limit: int
     ) -> list[tuple[Batch, StreamPart]]:
-        """The next batches that a stream is made of, oldest first. Uses outbox_stream_pkey and outbox_batch_pkey."""
+        """Return a stream's batches after `seq`, oldest first. Uses outbox_stream_pkey and outbox_batch_pkey."""
         rows = connection.execute(
             self._sql("""
             SELECT {batch}, s.stream, s.lanes, s.events
@@ -495,7 +502,7 @@ class Store:
         return [(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
 
     def heads(self, connection: Connection) -> list[StreamHead]:
-        """The newest batch of every stream. Skips through outbox_stream_pkey, one probe a stream."""
+        """Return the newest batch of every stream. Skip-scans outbox_stream_pkey."""
         rows = connection.execute(
             self._sql("""
             WITH RECURSIVE streams AS (
@@ -517,14 +524,14 @@ class Store:
     # --- consumer groups ---
 
     def groups(self, connection: Connection) -> list[Group]:
-        """Every declared group of every stream. Reads the whole table: a few rows a stream."""
+        """Return all declared groups. Scans the whole table, which has a few rows per stream."""
         rows = connection.execute(
             self._sql("SELECT stream, name, acked FROM {outbox_group} WHERE {fence} ORDER BY stream, name")
         )
         return [Group(*row) for row in rows]
 
     def progress(self, connection: Connection) -> list[GroupProgress]:
-        """How far every declared group is. Walks for each the part of outbox_stream_pkey that it has not acknowledged."""
+        """Return each declared group's progress. Scans its unacknowledged range of outbox_stream_pkey."""
         rows = connection.execute(
             self._sql("""
             SELECT g.stream, g.name, extract(epoch FROM clock_timestamp() - g.acked_at)::float8,
@@ -536,8 +543,10 @@ class Store:
         return [GroupProgress(*row) for row in rows]
 
     def see_groups(self, connection: Connection, groups: Sequence[Group]) -> None:
-        """Declare groups that are new, and write down how far they are; `acked` never goes back. A group that stands
-        still is written once a minute. Locks rows in order of the key; uses outbox_group_pkey."""
+        """Declare new groups and store their progress; `acked` never decreases.
+
+        An idle group is updated once per minute. Locks rows in key order and uses outbox_group_pkey.
+        """
         ordered = sorted(groups, key=lambda group: (group.stream, group.name))
         connection.execute(
             self._sql("""
@@ -552,14 +561,14 @@ class Store:
         )  # fmt: skip
 
     def drop_group(self, connection: Connection, name: str) -> list[str]:
-        """Forget a group; returns the streams that it was declared for."""
+        """Deregister a group and return the streams it was declared for."""
         rows = connection.execute(self._sql("DELETE FROM {outbox_group} WHERE name = %s RETURNING stream"), (name,))
         return sorted(stream for (stream,) in rows)
 
     # --- pauses ---
 
     def pauses(self, connection: Connection) -> dict[str, Pause]:
-        """The streams that are paused, as the relay last wrote it down. Reads the whole table: a row a paused stream."""
+        """Return the stored pauses. Scans the whole table, which has one row per paused stream."""
         rows = connection.execute(
             self._sql(
                 "SELECT stream, reason, extract(epoch FROM clock_timestamp() - since)::float8 FROM {outbox_pause}"
@@ -568,8 +577,10 @@ class Store:
         return {stream: Pause(reason, seconds) for stream, reason, seconds in rows}
 
     def write_pauses(self, connection: Connection, changes: Mapping[str, str | None]) -> None:
-        """Write down why streams are paused, or (None) that they go on. A pause for the reason that is there already has
-        been since then. Each statement locks its rows in order of the streams; both use outbox_pause_pkey."""
+        """Store each stream's pause reason, or delete its pause if the reason is None.
+
+        An unchanged reason keeps its start time. Both statements lock rows in stream order and use outbox_pause_pkey.
+        """
         if gone := [stream for stream, reason in changes.items() if not reason]:
             connection.execute(
                 self._sql("""
@@ -589,7 +600,7 @@ class Store:
             )
 
     def events_between(self, connection: Connection, stream: str, after: int, last: int) -> int:
-        """How many events of the stream are in the batches (after, last]. Walks that part of outbox_stream_pkey."""
+        """Count the stream's events in batches (after, last]. Scans that range of outbox_stream_pkey."""
         row = connection.execute(
             self._sql(
                 "SELECT coalesce(sum(events), 0) FROM {outbox_stream} WHERE stream = %s AND seq > %s AND seq <= %s"
@@ -602,8 +613,11 @@ class Store:
     def shares(
         self, connection: Connection, parts: Collection[tuple[str, int, int]]
     ) -> dict[tuple[str, int, int], tuple[int, float | None]]:
-        """By stream and batches (after, last]: how many events of the stream are in them, and the seconds since the first of
-        them was sealed; None: it is not there. Walks those parts of outbox_stream_pkey, and probes outbox_batch_pkey."""
+        """Return the event count and age for each stream and batch range (after, last].
+
+        The age is the seconds since the first batch was sealed, or None if there is none. Scans those ranges of
+        outbox_stream_pkey and probes outbox_batch_pkey.
+        """
         rows = connection.execute(
             self._sql("""
             SELECT part.stream, part.after, part.last, coalesce(share.events, 0)::bigint,
@@ -628,8 +642,10 @@ class Store:
         return int(row[0] or 1)
 
     def identity(self, connection: Connection) -> str:
-        """What tells this outbox from others: when its first epoch began, in microseconds. Whatever is restored, promoted or copied
-        has it, too; tables that are made anew have another."""
+        """Return the outbox's identity: the start time of its first epoch, in microseconds.
+
+        It survives restores, promotions and copies, and changes when the tables are recreated.
+        """
         row = connection.execute(
             self._sql(
                 "SELECT (extract(epoch FROM opened_at) * 1000000)::bigint FROM {outbox_epoch} ORDER BY epoch LIMIT 1"
@@ -638,17 +654,17 @@ class Store:
         return str(row[0]) if row else ""
 
     def open_epoch(self, connection: Connection, epoch: int) -> None:
-        """Begin an epoch; nothing happens if it has begun already."""
+        """Open an epoch unless it already exists."""
         connection.execute(
             self._sql("INSERT INTO {outbox_epoch} (epoch, timeline) VALUES (%s, %s) ON CONFLICT (epoch) DO NOTHING"),
             (epoch, self.timeline(connection)),
         )
 
     def follow_timeline(self, connection: Connection) -> bool:
-        """Begin an epoch if the server is on another timeline than the newest one; whether this call did.
+        """Open an epoch if the server's timeline differs from the newest epoch's. Return whether this call did.
 
         Raises:
-            psycopg.errors.ReadOnlySqlTransaction: the server is a stand-by.
+            psycopg.errors.ReadOnlySqlTransaction: The server is a standby.
         """
         opened = connection.execute(
             self._sql("""
@@ -664,8 +680,10 @@ class Store:
 
     @staticmethod
     def timeline(connection: Connection) -> int | None:
-        """The server's timeline: a stand-by begins a new one when it is promoted, and so does a restore to a point in time.
-        None: it does not say (a stand-by, and services that only speak like PostgreSQL)."""
+        """Return the server's timeline, which changes on promotion and point-in-time restore.
+
+        Returns None if it is not reported, as on standbys and some PostgreSQL-compatible services.
+        """
         try:
             row = connection.execute(f"SELECT CASE WHEN NOT pg_is_in_recovery() THEN {_TIMELINE} END").fetchone()
         except (
@@ -680,9 +698,11 @@ class Store:
     # --- replay ---
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[Row]:
-        """Up to `limit` committed rows at positions above `after`, up to the one that reaches `bytes` of payload, that fit
-        `up_to_position`, `topic`, `key`, `type`, `ids`, `positions`, `since`, `until` and the batches (None fits all). Walks the primary key:
-        the outbox has no index for these but for positions, and writers no price to pay."""
+        """Return up to `limit` committed rows above position `after`, ending with the row that reaches `bytes`.
+
+        Filters by `up_to_position`, `topic`, `key`, `type`, `ids`, `positions`, `since`, `until` and the batch range;
+        None matches all. Scans the primary key, because further indexes would slow writers.
+        """
         return self._rows(
             connection,
             self._sql("""
@@ -697,7 +717,7 @@ class Store:
         )
 
     def chosen(self, connection: Connection, parameters: dict[str, Any]) -> list[Chosen]:
-        """What `select` would find, by topic. Reads the whole outbox above `after`."""
+        """Summarize the rows that match `select`, by topic. Scans the whole outbox above `after`."""
         rows = connection.execute(
             self._sql("""
             SELECT topic, count(*), min(created_at), max(created_at), max(position) FROM {outbox} WHERE {selected}
@@ -717,7 +737,7 @@ class Store:
         return found
 
     def recorded(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[Recorded]:
-        """What was recorded since then, in order of the event ids; streamed, in a transaction. Reads and sorts the outbox."""
+        """Stream the events recorded since `since`, ordered by ID. Needs a transaction; scans and sorts the outbox."""
         with connection.cursor(name="recorded", binary=True) as cursor:
             cursor.itersize = 5000
             cursor.execute(
@@ -732,23 +752,25 @@ class Store:
                 yield Recorded(*row)
 
     def known(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Those of the events that are in the outbox. Reads all of it, if there are any to look for."""
+        """Return the subset of `ids` in the outbox. Scans the whole table unless `ids` is empty."""
         if not ids:
             return set()
         rows = connection.execute(self._sql("SELECT event_id FROM {outbox} WHERE event_id = ANY (%s)"), (list(ids),))
         return {event_id for (event_id,) in rows}
 
     def kept_since(self, connection: Connection) -> datetime | None:
-        """When the event at the lowest position was recorded; None: there is no event. Retention may have dropped what is
-        older. Uses the primary key."""
+        """Return the recording time of the event at the lowest position, or None if the outbox is empty.
+
+        Retention may have dropped older events. Uses the primary key.
+        """
         query = self._sql("SELECT created_at FROM {outbox} ORDER BY position LIMIT 1")
         row = connection.execute(query, binary=True).fetchone()
         return row[0] if row else None
 
-    # --- the path of one event ---
+    # --- tracing --- -------------------------------------------------------------------------------------------------
 
     def positions(self, connection: Connection) -> tuple[int, int]:
-        """The lowest and the highest position of the outbox; (0, 0): it is empty. Two probes of each partition's key."""
+        """Return the lowest and highest position, or (0, 0) if empty. Two primary key probes per partition."""
         row = connection.execute(
             self._sql("SELECT coalesce(min(position), 0), coalesce(max(position), 0) FROM {outbox}")
         ).fetchone()
@@ -756,8 +778,11 @@ class Store:
         return row[0], row[1]
 
     def position_at(self, connection: Connection, instant: datetime) -> int:
-        """The first position that was given at that instant or later, by the database's clock. Positions and times are given
-        together, so that both grow alike, but for a moment: it is found by some twenty probes of the primary key."""
+        """Return the first position assigned at or after `instant`, by the database clock.
+
+        Positions and timestamps are assigned together and are almost in the same order, which allows a binary search
+        (about 20 primary key probes).
+        """
         query = self._sql("SELECT created_at >= %s FROM {outbox} WHERE position >= %s ORDER BY position LIMIT 1")
         first, last = self.positions(connection)
 
@@ -768,7 +793,7 @@ class Store:
         return first + bisect_left(range(first, last + 1), True, key=is_later)
 
     def find(self, connection: Connection, event_id: uuid.UUID, after: int, last: int) -> OutboxRow | None:
-        """The event, if it is at one of the positions (after, last]; of several the first. Walks that part of the primary key."""
+        """Return the first row with this ID at positions (after, last]. Scans that primary key range."""
         with connection.cursor(binary=True) as cursor:
             row = cursor.execute(
                 self._sql(
@@ -781,8 +806,7 @@ class Store:
     def newest_events(
         self, connection: Connection, topic: str | None, key: str | None, after: int, last: int, limit: int
     ) -> list[OutboxRow]:
-        """The newest events of a topic, a key or both at the positions (after, last], the newest first. Walks that part of the
-        primary key."""
+        """Return events by topic, key or both at positions (after, last], newest first. Scans the primary key."""
         query = self._sql(f"""
             {_OUTBOX_ROW} WHERE position > %(after)s AND position <= %(last)s AND (%(topic)s::text IS NULL OR topic = %(topic)s)
                      AND (%(key)s::text IS NULL OR key = %(key)s)
@@ -799,8 +823,11 @@ class Store:
         return row[0] if row else None
 
     def sealed_in(self, connection: Connection, row: OutboxRow) -> tuple[bool, SealedBatch | None]:
-        """Whether an event is sealed, and its batch, unless that is so old that retention has deleted it. What one batch has,
-        the snapshots of all later ones see: it is found by some twenty probes of outbox_batch_pkey."""
+        """Return whether an event is sealed, and its batch unless retention has deleted it.
+
+        A sealed row is visible in the snapshots of all later batches, which allows a binary search (about 20 probes of
+        outbox_batch_pkey).
+        """
         query = self._sql("""
             SELECT pg_visible_in_snapshot(%(xid)s::xid8, prev), pg_visible_in_snapshot(%(xid)s::xid8, snap)
                    AND last >= %(position)s, seq, events, sealed_at
@@ -825,8 +852,10 @@ class Store:
     def ledger_rows(
         self, connection: Connection, schema: str, event_id: uuid.UUID, consumers: Iterable[str]
     ) -> list[LedgerRow] | None:
-        """What the ledgers in `schema` of this database say of an event; None: they are not here, or not for our role. One probe
-        of the primary key for each of `consumers`, and of those that the schema remembers."""
+        """Return an event's ledger rows in `schema`, or None if the tables are missing or unreadable.
+
+        Probes the primary key once for each of `consumers` and each consumer registered in the schema.
+        """
         if not (
             _readable(connection, schema, "processed_messages") and _readable(connection, schema, "consumer_retention")
         ):
@@ -842,7 +871,7 @@ class Store:
             return [LedgerRow(*row) for row in cursor.execute(query, (event_id, list(consumers)))]
 
     def letters_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[PutAside] | None:
-        """The dead letters of an event, as `ledger_rows`. Uses dead_letters_event."""
+        """Return an event's dead letters, or None as for `ledger_rows`. Uses dead_letters_event."""
         return self._put_aside(
             connection, schema, "dead_letters",
             "SELECT consumer, id, stream, reason, attempts, error_class, error, first_failed_at, created_at, NULL::timestamptz"
@@ -851,8 +880,10 @@ class Store:
         )  # fmt: skip
 
     def waiting_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[PutAside] | None:
-        """Where an event waits for another try, a handler or the versions before it, as `ledger_rows`. Reads message_failures,
-        which holds what waits now."""
+        """Return an event's retrying and parked rows, or None as for `ledger_rows`.
+
+        Scans message_failures, which contains only currently waiting events.
+        """
         return self._put_aside(
             connection, schema, "message_failures",
             "SELECT consumer, id, stream, reason, attempts, error_class, error, first_failed_at, last_failed_at, next_attempt_at"
@@ -873,8 +904,10 @@ class Store:
     # --- status ---
 
     def unsealed(self, connection: Connection, limit: int) -> dict[str, tuple[int, float]]:
-        """By topic: how many committed events are not sealed yet (counted up to `limit` in all), and the age of the oldest
-        in seconds. Walks outbox_xid from the newest batch's snapshot on."""
+        """Return the number of committed, unsealed events and the age of the oldest in seconds, by topic.
+
+        Counts at most `limit` events in total. Scans outbox_xid from the newest batch's snapshot.
+        """
         newest = self._newest_valid(connection)
         rest = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
         rows = connection.execute(
@@ -893,8 +926,10 @@ class Store:
         return {topic: (count, age) for topic, count, age in rows}
 
     def put_aside(self, connection: Connection, schema: str, table: str) -> dict[tuple[str, str], int] | None:
-        """By stream and group: what the consumers have in ``dead_letters`` or ``message_failures``, where their tables are in
-        this database too, in `schema`; None: they are not, or not for our role. Reads the whole table."""
+        """Count the rows of ``dead_letters`` or ``message_failures`` by stream and group.
+
+        Returns None if the table is missing from `schema` or unreadable. Scans the whole table.
+        """
         if not _readable(connection, schema, table):
             return None
         rows = connection.execute(
@@ -905,8 +940,10 @@ class Store:
         return {(stream, consumer): number for stream, consumer, number in rows}
 
     def ledgers(self, connection: Connection, schema: str) -> list[tuple[str, str, int]] | None:
-        """Consumer, topic, and for how many seconds its ledger is set to remember, where the consumers' tables are in this
-        database too, in `schema`; None: they are not, or not for our role. Reads the whole table: a row a topic."""
+        """Return (consumer, topic, ledger retention in seconds) for every subscription.
+
+        Returns None if the table is missing from `schema` or unreadable. Scans the whole table.
+        """
         table = sql.Identifier(schema, "consumer_retention")
         if not _readable(connection, schema, "consumer_retention"):
             return None
@@ -914,7 +951,7 @@ class Store:
         return connection.execute(query).fetchall()
 
     def group_ages(self, connection: Connection) -> dict[tuple[str, str], float]:
-        """By stream and group: seconds since `acked` last moved."""
+        """Return the seconds since `acked` last advanced, by stream and group."""
         rows = connection.execute(
             self._sql("""
             SELECT stream, name, extract(epoch FROM clock_timestamp() - acked_at)::float8 FROM {outbox_group}
@@ -923,8 +960,10 @@ class Store:
         return {(stream, name): age for stream, name, age in rows}
 
     def sizes(self, connection: Connection, schema: str) -> dict[str, int]:
-        """Bytes of our tables with their indexes and partitions: of the outbox, and of the consumers' where they are in this
-        database too, in `schema`. Asks the file system for each partition."""
+        """Return the size in bytes of the outbox tables and any consumer tables in `schema`.
+
+        Includes indexes and partitions, and queries the file system for each partition.
+        """
         rows = connection.execute(
             """
             SELECT c.relname::text, sum(pg_total_relation_size(tree.relid))::bigint
@@ -944,13 +983,15 @@ class Store:
 
     @property
     def application(self) -> str:
-        """What relays of this schema call themselves in ``pg_stat_activity``: 63 characters of ASCII at most, as it keeps."""
+        """The ``application_name`` of this schema's relays, within PostgreSQL's limit of 63 ASCII characters."""
         name = "outbox relay" if self.schema == "public" else f"outbox relay {self.schema}"
         return name.encode("ascii", "replace").decode()[:63]
 
     def relays(self, connection: Connection) -> int | None:
-        """Relays of this schema that are connected (of a role whose activity we may see). None: it cannot be told, since a
-        pooler's sessions bear the name of whoever had them last."""
+        """Count this schema's connected relays that are visible to the current role.
+
+        Returns None behind a pooler, whose sessions keep the name of their last client.
+        """
         if schemas.is_pooled(connection):
             return None
         row = connection.execute(
@@ -966,9 +1007,11 @@ class Store:
     # --- retention ---
 
     def oldest(self, connection: Connection) -> int:
-        """When the oldest event was recorded that is still here (the first by position, which is given together with the
-        time), in seconds of Unix time, rounded down; where there is none: now. By the database's clock. One probe of each
-        partition's primary key."""
+        """Return the recording time of the oldest retained event, or the current time if there is none.
+
+        The result is in Unix seconds by the database clock, rounded down. Positions and timestamps are assigned
+        together, so one primary key probe per partition finds the event.
+        """
         row = connection.execute(
             self._sql("""
             SELECT floor(extract(epoch FROM coalesce(
@@ -979,7 +1022,7 @@ class Store:
         return int(row[0])
 
     def batch_up_to(self, connection: Connection, seq: int) -> Batch | None:
-        """The newest batch up to `seq`. Walks outbox_batch_pkey backwards."""
+        """Return the newest batch up to `seq`. Scans outbox_batch_pkey backwards."""
         row = connection.execute(
             self._sql("SELECT {batch} FROM {outbox_batch} b WHERE b.seq <= %s AND {fence} ORDER BY b.seq DESC LIMIT 1"),
             (seq,),
@@ -987,9 +1030,12 @@ class Store:
         return Batch(*row) if row else None
 
     def drop_partition(self, connection: Connection, settled: Window, keep_seconds: float) -> str | None:
-        """Drop the oldest partition of ours that is full, if all of its rows are settled and its last one is older than
-        `keep_seconds`; returns its name. Settled is what is visible in the window's `snap`, if the window is open: up to
-        position `after`. See `outbox.partitions.Partitions.drop_oldest`; two probes of the indexes of each."""
+        """Drop the oldest managed partition that is full, settled and expired, and return its name.
+
+        Rows are settled if visible in `settled.snap` (up to position `after` if the window is open). A partition
+        expires when its last row is older than `keep_seconds`. Costs two index probes per partition. See
+        `outbox.partitions.Partitions.drop_oldest`.
+        """
         newest = self._newest_position(connection)
         full = min(newest, settled.after + 1) if settled.open else newest
         query = sql.SQL("""
@@ -1007,13 +1053,15 @@ class Store:
                 return False
             child = sql.Identifier(found.schema, found.name)
             row = connection.execute(query.format(child=child, **self._names), parameters).fetchone()
-            return bool(row and row[0])  # NULL: it is empty, and may yet be written to
+            return bool(row and row[0])  # NULL: the partition is empty and may still receive rows
 
         return self._partitions.drop_oldest(connection, is_settled)
 
     def delete_from_default(self, connection: Connection, settled: Window, keep_seconds: float, limit: int) -> int:
-        """Delete up to `limit` rows of the default partition that are settled (see `drop_partition`) and older than
-        `keep_seconds`: those that never got a partition of their own. Walks its primary key; locks only these rows."""
+        """Delete up to `limit` settled rows older than `keep_seconds` from the default partition.
+
+        See `drop_partition`. Scans the primary key and locks only the deleted rows.
+        """
         default = self._partitions.default(connection)
         if default is None:
             return 0
@@ -1032,8 +1080,11 @@ class Store:
         return deleted.rowcount
 
     def delete_batches(self, connection: Connection, before: int, keep_seconds: float, limit: int) -> int:
-        """Delete up to `limit` of the oldest batches below number `before` that were sealed longer than `keep_seconds`
-        ago, without a gap, with their shares in streams. Walks the primary keys from their beginning."""
+        """Delete up to `limit` of the oldest batches and their outbox_stream rows, leaving no gap.
+
+        Only batches below `before` and sealed more than `keep_seconds` ago qualify. Scans the primary keys from the
+        start.
+        """
         with connection.transaction():
             row = connection.execute(
                 self._sql("""
@@ -1059,17 +1110,19 @@ class Store:
     # --- partitions ---
 
     def make_partitions(self, connection: Connection, rows: int, ahead: int) -> int:
-        """Make partitions of `rows` positions up to `ahead` of them beyond the newest position; return how many. See
-        `outbox.partitions.Partitions.make`."""
+        """Create partitions of `rows` positions, up to `ahead` beyond the newest position, and return the count.
+
+        See `outbox.partitions.Partitions.make`.
+        """
         newest = self._newest_position(connection)
         present = self._partitions.present(connection)
         low = max((found.high for found in present if found.low <= newest), default=0)
-        if newest - low > 2 * rows:  # the relay was away for long; what lies between stays in the default partition
+        if newest - low > 2 * rows:  # after a long relay outage, the gap stays in the default partition
             low = newest - newest % rows
         return self._partitions.make(connection, low, newest + ahead * rows, rows, busy=newest + rows)
 
     def positions_ahead(self, connection: Connection) -> int:
-        """How many positions after the newest event have a partition of their own, up to the first gap."""
+        """Count the positions after the newest event that range partitions cover without a gap."""
         following = self._newest_position(connection) + 1
         return covered_until(self._partitions.present(connection), following) - following
 
@@ -1083,7 +1136,7 @@ class Store:
         return int(row[0])
 
     def rows_in_default(self, connection: Connection, limit: int) -> int | None:
-        """Events in the default partition, counted up to `limit`; None: there is none, or our role may not read it."""
+        """Count the default partition's rows up to `limit`, or return None if it is missing or unreadable."""
         default = next((found for found in self._partitions.present(connection) if found.default), None)
         if default is None or not _readable(connection, default.schema, default.name):
             return None
@@ -1096,7 +1149,7 @@ class Store:
 
 
 def _readable(connection: Connection, schema: str, table: str) -> bool:
-    """Whether the table is there, and our role may read it. (to_regclass is an error in a schema that it may not use.)"""
+    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
     row = connection.execute(
         "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
         "WHERE n.nspname = %s AND c.relname = %s "
@@ -1108,8 +1161,10 @@ def _readable(connection: Connection, schema: str, table: str) -> bool:
 
 @lru_cache(maxsize=256)
 def insert(schema: str, events: int) -> LiteralString:
-    """The writer's one statement for psycopg, also beneath SQLAlchemy: `events` rows with `COLUMNS` each. Kept, since to compose it
-    takes as long as a round trip."""
+    """Return the writer's psycopg INSERT for `events` rows of `COLUMNS`.
+
+    Cached, because composing it takes as long as a round trip.
+    """
     row = sql.SQL("({})").format(sql.SQL(", ").join([sql.Placeholder()] * len(COLUMNS)))
     statement = sql.SQL("INSERT INTO {} ({}) VALUES {}").format(
         sql.Identifier(schema, "outbox"),
@@ -1119,22 +1174,22 @@ def insert(schema: str, events: int) -> LiteralString:
     return statement.as_string(None)
 
 
-# --- what the doctors of both sides ask; system views only, nothing is locked -------------------------------------------
+# --- doctor queries: system views only, no locks ---------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseFacts:
-    """What a PostgreSQL server says about itself and our session.
+    """Properties of a PostgreSQL server and the current session.
 
     Attributes:
         version: ``server_version_num``: 180001 is 18.1.
-        pooled: our connection does not lead to a session of its own (PgBouncer and the like).
-        transactions: they can be had; not through a pooler in statement mode, which has closed the connection over it.
-        keeps_session: the pooler leaves its session to us between transactions; None: there is no pooler, or it was not
-            told apart (see `keeps_session`).
-        ahead_seconds: its clock minus this machine's.
-        sees_sessions: our role sees what other roles' sessions do.
-        idle_limit_seconds: ``idle_in_transaction_session_timeout``; 0: none.
+        pooled: The connection goes through a pooler such as PgBouncer.
+        transactions: False if a pooler in statement mode refused a transaction, which also closes the connection.
+        keeps_session: The pooler is in session mode. None if there is no pooler or its mode was not determined (see
+            `keeps_session`).
+        ahead_seconds: Server clock minus local clock.
+        sees_sessions: The current role can see the activity of other roles.
+        idle_limit_seconds: ``idle_in_transaction_session_timeout``; 0 if disabled.
     """
 
     version: int
@@ -1152,12 +1207,12 @@ class DatabaseFacts:
 
 @dataclass(frozen=True, slots=True)
 class OpenTransaction:
-    """A transaction of another session of our database.
+    """Another session's transaction in the current database.
 
     Attributes:
-        seconds: since it began.
-        idle_seconds: since its last statement ended; None: one runs.
-        holds: it has a snapshot or a transaction id, so that VACUUM keeps what died since.
+        seconds: Transaction age.
+        idle_seconds: Time since its last statement finished, or None while one is running.
+        holds: It has a snapshot or a transaction ID, which prevents VACUUM from removing newer dead rows.
     """
 
     pid: int
@@ -1170,7 +1225,7 @@ class OpenTransaction:
 
 @contextmanager
 def reading(connection: Connection, limit_seconds: float = 10) -> Iterator[None]:
-    """A transaction in which nothing can be changed, and no statement runs or waits for longer than the limit."""
+    """Open a read-only transaction with a statement timeout."""
     with connection.transaction():
         connection.execute("SET TRANSACTION READ ONLY")
         connection.execute(sql.SQL("SET LOCAL statement_timeout = {}").format(round(limit_seconds * 1000)))
@@ -1178,7 +1233,7 @@ def reading(connection: Connection, limit_seconds: float = 10) -> Iterator[None]
 
 
 def database_facts(connection: Connection) -> DatabaseFacts:
-    """What the server says about itself."""
+    """Query the properties of the server and session."""
     before = time.time()
     row = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
     assert row is not None
@@ -1206,11 +1261,12 @@ def database_facts(connection: Connection) -> DatabaseFacts:
 
 
 def keeps_session(connection: Connection, other: Connection) -> bool:
-    """Whether a pooler leaves our session to us between transactions (session mode) or gives it to others (transaction mode):
-    who comes next then gets ours, or we get another one.
+    """Return whether a pooler is in session mode.
+
+    Transaction mode is detected when `connection` changes backend or `other` receives its backend.
 
     Args:
-        other: a second connection through the same pooler; it may have to wait for a session.
+        other: A second connection through the same pooler. It may block until a backend is free.
     """
 
     def session(of: Connection) -> Any:
@@ -1218,7 +1274,7 @@ def keeps_session(connection: Connection, other: Connection) -> bool:
 
     ours = session(connection)
     for _ in range(30):
-        time.sleep(random.random() / 1000)  # a third client may have ours just then, and in step with us each time
+        time.sleep(random.random() / 1000)  # jitter: a third client may be using the backend in lockstep
         if session(connection) != ours:
             return False
         with other.transaction():
@@ -1228,7 +1284,7 @@ def keeps_session(connection: Connection, other: Connection) -> bool:
 
 
 def open_transactions(connection: Connection) -> list[OpenTransaction]:
-    """Transactions of our database's other sessions, oldest first, as far as our role may see them."""
+    """Return other sessions' transactions in this database that the current role can see, oldest first."""
     rows = connection.execute(
         """
         SELECT pid, application_name, usename::text, extract(epoch FROM clock_timestamp() - xact_start)::float8,
@@ -1245,7 +1301,7 @@ def open_transactions(connection: Connection) -> list[OpenTransaction]:
 
 
 def prepared_transactions(connection: Connection) -> list[tuple[str, str, float]]:
-    """Prepared transactions of our database: identifier, owner, and how many seconds ago they were prepared."""
+    """Return the identifier, owner and age in seconds of this database's prepared transactions."""
     return connection.execute(
         """
         SELECT gid, owner::text, extract(epoch FROM clock_timestamp() - prepared)::float8
@@ -1255,7 +1311,7 @@ def prepared_transactions(connection: Connection) -> list[tuple[str, str, float]
 
 
 def unused_slots(connection: Connection) -> list[str]:
-    """Replication slots that nobody reads from: they keep WAL, and with a snapshot of their own also dead rows."""
+    """Return inactive replication slots. They retain WAL, and dead rows too if they hold a snapshot."""
     rows = connection.execute(
         "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE NOT active AND restart_lsn IS NOT NULL "
         "ORDER BY slot_name"
@@ -1264,10 +1320,10 @@ def unused_slots(connection: Connection) -> list[str]:
 
 
 def lacking(connection: Connection, schema: str, wanted: Mapping[str, str]) -> list[str]:
-    """The rights (``INSERT on outbox``) that our role lacks.
+    """Return the privileges that the current role lacks, such as ``INSERT on outbox``.
 
     Args:
-        wanted: privileges with commas between them, by table; tables that are not there are passed over.
+        wanted: Comma-separated privileges by table. Missing tables are skipped.
     """
     pairs = [(table, privilege) for table, some in wanted.items() for privilege in some.split(", ")]
     rows = connection.execute(
@@ -1287,7 +1343,10 @@ def lacking(connection: Connection, schema: str, wanted: Mapping[str, str]) -> l
 
 
 def may_partition(connection: Connection, schema: str, table: str) -> bool:
-    """Whether our role can make and drop partitions of a table: it owns it, may create in its schema, and may call its triggers."""
+    """Return whether the current role can create and drop partitions of a table.
+
+    This requires ownership, CREATE on the schema and EXECUTE on the trigger functions.
+    """
     row = connection.execute(
         """
         SELECT bool_and(pg_has_role(c.relowner, 'USAGE') AND has_schema_privilege(n.oid, 'CREATE') AND NOT EXISTS (

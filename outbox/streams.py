@@ -1,10 +1,10 @@
-"""What the relay believes of its streams, how far their groups are, and which of them have to wait.
+"""The relay's cached stream state, consumer group progress and backpressure.
 
-Beliefs may be wrong: another relay may publish too, and Redis may forget. The marker in Redis decides; a wrong belief costs
-a look at it. What groups have acknowledged is kept in PostgreSQL, so that it is known when Redis has lost everything.
+The cache can be stale, because another relay may publish and Redis may lose data. The marker in Redis is authoritative;
+a stale cache only costs a marker read. Group progress is stored in PostgreSQL to survive a total loss of Redis data.
 
-So are pauses, for people and for other relays: each goes on from the pause that is written down, as if it had begun it.
-What could not be written down yet is written before anything else, and counts meanwhile.
+Pauses are stored there too, for operators and for other relays, which adopt them. A pause change takes effect
+immediately and, until it is persisted, is written before any other work.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from outbox.transport.base import GroupState, StreamState, batch_number, is_queu
 
 _log = logging.getLogger(__name__)
 
-#: Memory goes on being full until so much less of it is used.
+#: Hysteresis: publishing resumes when the memory fraction is this far below the limit.
 _RESUME_BELOW = 0.05
 _SEEN_SECONDS = 60.0
-#: Groups with other names are strangers', and not written down.
+#: Groups with longer names are considered external and are not stored.
 _LONGEST_NAME = 200
-#: In a name: bytes that are no text. So written it is another name, and its group would be missing.
+#: Escaped non-text bytes. Stored in this form, the name would not match and the group would appear missing.
 _NO_TEXT = re.compile(r"\\x[0-9a-f]{2}")
 _PAUSED = {
     "memory": "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory",
@@ -40,20 +40,20 @@ _PAUSED = {
 
 @dataclass(slots=True)
 class Stream:
-    """One of them.
+    """The cached state of one stream.
 
     Attributes:
-        seq: number of its newest sealed batch.
-        token: and that batch's token.
-        marker: what was last seen in Redis.
-        current: the marker is that of the newest sealed batch.
-        acked: by group: the batch up to which all is acknowledged.
-        inspected: its groups are known.
-        unopened: it is a queue with jobs that no consumer has opened; of a stream nobody can tell whether one is to come.
-        length: entries when it was looked at, and those published since.
-        paused: why it has to wait, a key of `_PAUSED`.
-        written_until: when it is to be written down anew that its groups, which stand still, are there.
-        rests: the next batch was too large: the marker that it was to follow, and when to try again, if that is there still.
+        seq: Number of its newest sealed batch.
+        token: That batch's token.
+        marker: The marker last seen in Redis.
+        current: The marker matches the newest sealed batch.
+        acked: The batch up to which each group has acknowledged everything.
+        inspected: Its groups are known.
+        unopened: It is a queue that has jobs but no consumer yet. Never set for streams, which may never get one.
+        length: Entries at the last inspection, plus those published since.
+        paused: The pause reason, a key of `_PAUSED`.
+        written_until: When to refresh `seen_at` for idle groups.
+        rests: After an oversized batch, the preceding marker and the retry time. Applies while the marker is unchanged.
     """
 
     seq: int = 0
@@ -70,19 +70,19 @@ class Stream:
 
     @property
     def needed(self) -> int:
-        """The batch after which some group still needs everything; 0 where no group is known."""
+        """The lowest acknowledged batch among the groups, or 0 if no group is known."""
         return min(self.acked.values(), default=0)
 
     @property
     def settled(self) -> float:
-        """The batch up to which it is published and acknowledged by every group that is known."""
+        """The batch up to which the stream is published and acknowledged by every known group."""
         if not self.current or not self.inspected or self.unopened:
             return 0
         return self.needed if self.acked and self.needed < self.seq else float("inf")
 
 
 class Streams(dict[str, Stream]):
-    """All of them, by name."""
+    """Stream states by name."""
 
     def __init__(
         self, settings: RelaySettings, store: Store, transport: Transport, observe: Callable[[Measurement], None]
@@ -90,17 +90,17 @@ class Streams(dict[str, Stream]):
         super().__init__()
         self._settings, self._store, self._transport, self._observe = settings, store, transport, observe
         self._memory_full = False
-        self._bytes = 0  # published since the memory was looked at
-        self._declared: dict[str, list[str]] = {}  # groups by stream, also of those of which no batch is left
-        self._trimmed: dict[str, bool] = {}  # whether what everybody has acknowledged goes, when it was last looked at
-        self._unwritten: dict[str, str | None] = {}  # pauses that are not written down as they are
+        self._bytes = 0  # published since the last memory check
+        self._declared: dict[str, list[str]] = {}  # groups by stream, including streams without retained batches
+        self._trimmed: dict[str, bool] = {}  # whether trimming was effective at the last inspection
+        self._unwritten: dict[str, str | None] = {}  # pause changes not yet persisted
 
     def load(self, connection: Connection) -> None:
-        """Read what is sealed and acknowledged; what was believed of markers is forgotten.
+        """Load sealed and acknowledged batches, and discard cached markers.
 
         Raises:
-            SettingsError: a topic is spread over another number of lanes than before. A consumer that reads the new ones would
-                not read what is left in the old ones, and one key would be in two.
+            SettingsError: A topic's lane count has changed. Consumers would miss the entries in the old lanes, and a
+                key would span two lanes.
         """
         heads = self._store.heads(connection)
         for head in heads:
@@ -124,7 +124,7 @@ class Streams(dict[str, Stream]):
             )
 
     def load_groups(self, connection: Connection) -> None:
-        """Read how far every group is."""
+        """Load every group's progress."""
         for stream in self.values():
             stream.acked = {}
         for group in self._store.groups(connection):
@@ -132,29 +132,30 @@ class Streams(dict[str, Stream]):
                 self[group.stream].acked[group.name] = group.acked
 
     def load_pauses(self, connection: Connection) -> None:
-        """Go on from the pauses that are written down, whoever did it; ours were, before (`write_pauses`)."""
+        """Adopt the pauses stored by any relay. Call `write_pauses` first to preserve local changes."""
         written = self._store.pauses(connection)
         for name, stream in self.items():
             self._set_pause(name, stream, written[name].reason if name in written else None)
         self._memory_full = any(stream.paused == "memory" for stream in self.values())
 
     def write_pauses(self, connection: Connection) -> None:
-        """Write down what has changed; does nothing if nothing has."""
+        """Persist pending pause changes, if any."""
         if self._unwritten:
             self._store.write_pauses(connection, self._unwritten)
             self._unwritten = {}
 
     def leave_age(self, connection: Connection, outbox: str) -> list[str]:
-        """Leave beside every stream, also one whose batches are all dropped, since when events were recorded that may come
-        again, to a group that is made anew: what consumers must not forget. They come from the outbox, or may have come from
-        it just before it dropped them, and stayed in the stream. While a stream is not trimmed (a group is missing), what
-        was left there stays.
+        """Store in each stream's metadata the recording time of the oldest event that could be redelivered.
+
+        Ledgers must be retained back to that time, because a recreated group can receive any event in the outbox, and
+        any that remained in the stream after the outbox dropped it. Streams without retained batches are included. The
+        time does not advance while a stream is not being trimmed, as when a group is missing.
 
         Args:
-            outbox: ours: streams that another one fills are left alone.
+            outbox: This outbox's identity. Streams owned by another outbox are skipped.
 
         Returns:
-            The streams.
+            The stream names.
         """
         self._declared = {}
         for group in self._store.groups(connection):
@@ -169,18 +170,19 @@ class Streams(dict[str, Stream]):
         return streams
 
     def trim_idle(self, name: str) -> None:
-        """Trim a stream of which no batch is left; what it has was published again, or stays for longer than the outbox. Its
-        groups are those of the last `leave_age`: there may be thousands of such streams.
+        """Trim a stream without retained batches, whose entries were replayed or outlived the outbox rows.
+
+        Uses the groups cached by `leave_age`, because there may be thousands of such streams.
 
         Raises:
-            TransportError: it cannot be looked at.
+            TransportError: The stream cannot be inspected.
         """
         state = self._look(name, self._declared.get(name, []), self._settings.stream_keep_seconds)
-        if _lagging(state):  # what it keeps there has left the outbox
+        if _lagging(state):  # a group still needs entries that the outbox has dropped
             self._trimmed[name] = False
 
     def _look(self, name: str, declared: list[str], keep_seconds: float, needed: int | None = None) -> StreamState:
-        self._trimmed[name] = False  # nor does it go where nobody can look
+        self._trimmed[name] = False  # stays False if the inspection fails
         state = self._transport.inspect(name, groups=declared, keep_seconds=keep_seconds, needed=needed)
         there = {group.name for group in state.groups if _is_declared(group)}
         self._trimmed[name] = not state.length or (bool(there) and there.issuperset(declared))
@@ -189,22 +191,22 @@ class Streams(dict[str, Stream]):
         return state
 
     def inspect(self, connection: Connection, name: str, epoch: int) -> int:
-        """Look how far the groups of a stream are, write it down, and trim what all of them have acknowledged.
+        """Store the progress of a stream's groups and trim the entries that all have acknowledged.
 
-        Batches of another epoch than `epoch`, or of another outbox, may be others of the same number: of them nothing is
-        known to be acknowledged. Nor is anything where entries are missing, which may be skipped and not acknowledged.
+        Progress is ignored for batches of another epoch or outbox, which may reuse numbers. It is also ignored when
+        entries are missing, because a group may have skipped them.
 
         Returns:
-            How many entries a stranger deleted, which some group may not have seen.
+            The number of externally deleted entries that a group may have missed.
 
         Raises:
-            TransportError: it cannot be looked at.
+            TransportError: The stream cannot be inspected.
         """
         stream = self[name]
-        # Where room is short, nothing acknowledged stays; it may be that ids lie in the future and never get old.
+        # Under backpressure, trim acknowledged entries regardless of age: IDs in the future would never expire.
         keep = 0 if stream.paused else self._settings.stream_keep_seconds
         state = self._look(name, list(stream.acked), keep)
-        if state.missing:  # also of what nobody needs any more? Batches of other streams may lie between
+        if state.missing:  # recount only entries still needed; a stream's batch numbers have gaps
             following = self._store.batches_after(connection, name, stream.needed, 1)
             needed = following[0][0].seq - 1 if following else stream.seq
             state = self._look(name, list(stream.acked), keep, needed)
@@ -223,13 +225,13 @@ class Streams(dict[str, Stream]):
         ):
             self._store.see_groups(connection, seen)
             stream.written_until = time.monotonic() + _SEEN_SECONDS
-        if lagging := _lagging(state):  # which is no matter, while the outbox has all that they keep in the stream
+        if lagging := _lagging(state):  # harmless while the outbox retains every entry that they need
             oldest = self._store.oldest_seq(connection) or 0
             self._trimmed[name] &= all(group.basis in ours and (group.acked or 0) + 1 >= oldest for group in lagging)
         return state.missing
 
     def _ours(self, connection: Connection, stream: Stream, labels: set[str]) -> set[str]:
-        """Those of the batches' labels that are of this outbox: a restored one, or a stranger, may use the same numbers."""
+        """Return the batch labels of this outbox. A restored copy or an external client may reuse the numbers."""
         newest = Marker(0, stream.seq, stream.token).label
         others = {label for label in labels if label != newest and batch_number(label) is not None}
         return self._store.ours(connection, others) | {newest}
@@ -237,7 +239,7 @@ class Streams(dict[str, Stream]):
     # --- back-pressure ---
 
     def check_memory(self) -> None:
-        """Pause all streams while Redis' memory is too full, and let them go on when it no longer is."""
+        """Pause or resume all streams according to Redis memory use."""
         self._bytes = 0
         share = self._transport.memory_share()
         limit = self._settings.max_memory_share - (_RESUME_BELOW if self._memory_full else 0)
@@ -249,14 +251,14 @@ class Streams(dict[str, Stream]):
                 self._pause(name, stream, None)
 
     def count(self, part: Part) -> None:
-        """Count what was published, and look at the memory where it was much."""
+        """Count published events, and check memory use after every `batch_bytes` of payload."""
         self[part.stream].length += part.events
         self._bytes += sum(len(data) for run in part.runs for data in run.columns[0])
         if self._bytes > self._settings.batch_bytes:
             self.check_memory()
 
     def check_length(self, connection: Connection, name: str) -> None:
-        """Pause a stream with more unacknowledged entries than allowed; it goes on when a tenth of them is gone."""
+        """Pause a stream with too many unacknowledged entries, and resume it at 90% of the limit."""
         stream = self[name]
         if stream.paused == "memory":
             return
@@ -264,7 +266,7 @@ class Streams(dict[str, Stream]):
         if stream.paused:
             limit -= limit // 10
         long = stream.length > limit
-        if long and stream.acked and stream.marker:  # what is acknowledged, but not yet trimmed, does not count
+        if long and stream.acked and stream.marker:  # exclude entries that are acknowledged but not yet trimmed
             long = self._store.events_between(connection, name, stream.needed, stream.marker.seq) > limit
         self._pause(name, stream, "length" if long else None)
 
@@ -291,10 +293,10 @@ class Streams(dict[str, Stream]):
 def own_markers(
     transport: Transport, outbox: str, markers: Mapping[str, Marker | TransportError | None]
 ) -> dict[str, Marker | TransportError | None]:
-    """The markers, and in place of those of streams that another outbox fills an error.
+    """Replace the markers of streams owned by another outbox with errors.
 
     Args:
-        outbox: ours, `Store.identity`.
+        outbox: This outbox's `Store.identity`.
     """
     owners = transport.owners([name for name, found in markers.items() if isinstance(found, Marker)])
     errors = {name: owner for name, owner in owners.items() if isinstance(owner, TransportError)}
@@ -303,7 +305,7 @@ def own_markers(
 
 
 def stale(markers: Mapping[str, Marker | TransportError | None], epoch: int) -> str | None:
-    """Why nothing is published from a database in this epoch; None: nothing speaks against it."""
+    """Return the reason that a database in `epoch` cannot publish, or None if it can."""
     later = [(name, found) for name, found in markers.items() if isinstance(found, Marker) and found.epoch > epoch]
     return str(StaleRelay(later[0][0], later[0][1].epoch, epoch)) if later else None
 
@@ -313,10 +315,10 @@ def _is_other(owner: str | TransportError | None, outbox: str) -> bool:
 
 
 def _is_declared(group: GroupState) -> bool:
-    """Whether a group that is there is written down; else it is a stranger's, by its name."""
+    """Return whether to store a group's progress. Groups with unsupported names are considered external."""
     return group.name.isprintable() and len(group.name) <= _LONGEST_NAME and not _NO_TEXT.search(group.name)
 
 
 def _lagging(state: StreamState) -> list[GroupState]:
-    """The groups for which there is something that they have not acknowledged."""
+    """Return the groups that have unacknowledged entries."""
     return [group for group in state.groups if group.pending or group.undelivered or group.acked is None]

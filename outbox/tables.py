@@ -1,7 +1,7 @@
-"""The outbox's tables as SQLAlchemy sees them, for the writer and for users who look at them with SQLAlchemy (`metadata`).
+"""SQLAlchemy definitions of the outbox tables, for the writer and for application queries (`metadata`).
 
-The migrations under ``migrations/outbox`` make them; partitions, functions and the view are only there. No foreign keys:
-partitions of the outbox are dropped while batches that name them may stay.
+The migrations in ``migrations/outbox`` create the tables; partitions, functions and the view are defined only there.
+There are no foreign keys, because batches can outlive the partitions they refer to.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ class _Named(UserDefinedType[str]):
 
 @lru_cache(maxsize=256)
 def metadata(schema: str = "public") -> MetaData:
-    """MetaData of the outbox's tables in `schema`. What keeps autogenerate calm is `outbox.schema.include_object`.
+    """Return the MetaData of the outbox tables. For Alembic autogenerate, see `outbox.schema.include_object`.
 
     Raises:
-        SettingsError: `schema` is not a name that can be used.
+        SettingsError: `schema` is not a valid name.
     """
     meta = MetaData(schema=check_schema(schema))
     now = text("clock_timestamp()")
@@ -60,33 +60,32 @@ def metadata(schema: str = "public") -> MetaData:
             BigInteger,
             Identity(always=True),
             nullable=False,
-            doc="where the event stands; handed out before commit, so not an order of commits",
+            doc="sequence number; assigned before commit, so it does not give commit order",
         ),
         Column(
             "xid",
             _Named("xid8"),
             nullable=False,
             server_default=text("pg_current_xact_id()"),
-            doc="the transaction that recorded it: what the relay's windows are made of",
+            doc="ID of the recording transaction, which determines the event's window",
         ),
-        Column("event_id", Uuid, nullable=False, doc="made once by the producer, the same at each of its tries"),
-        Column("topic", Text, nullable=False, doc="where it is published"),
-        Column("type", Text, nullable=False, doc="what happened"),
-        Column("key", Text, doc="what it is about; events of one key are published in commit order"),
-        Column("version", BigInteger, doc="of the key's entity after the change"),
+        Column("event_id", Uuid, nullable=False, doc="assigned once by the producer and reused on retries"),
+        Column("topic", Text, nullable=False, doc="destination topic"),
+        Column("type", Text, nullable=False, doc="event type"),
+        Column("key", Text, doc="entity key; events with the same key are published in commit order"),
+        Column("version", BigInteger, doc="entity version after the change"),
         Column("data", LargeBinary, nullable=False, doc="the payload, as the producer encoded it"),
-        Column("content_type", Text, doc="of the payload; NULL: `application/json`"),
-        Column("time", time, doc="when it happened; NULL: the instant in the id"),
-        Column("source", Text, doc="what produced it (CloudEvents)"),
-        Column("headers", JSONB(none_as_null=True), doc="an object of strings"),
-        Column("created_at", time, nullable=False, server_default=now, doc="when it was recorded"),
+        Column("content_type", Text, doc="payload media type; NULL: `application/json`"),
+        Column("time", time, doc="time of occurrence; NULL: the timestamp in the ID"),
+        Column("source", Text, doc="producer identifier (CloudEvents)"),
+        Column("headers", JSONB(none_as_null=True), doc="JSON object with string values"),
+        Column("created_at", time, nullable=False, server_default=now, doc="insertion time"),
         PrimaryKeyConstraint("position"),
         Index("outbox_xid", "xid"),
         postgresql_partition_by="RANGE (position)",
         info={
-            "doc": "The events, append-only: rows are inserted once, never updated or deleted; whole partitions are "
-            "dropped. Producers in SQL call the function `outbox_record`; people look at the view "
-            "`outbox_events`, which shows payloads as JSON."
+            "doc": "Recorded events. The table is append-only; retention drops whole partitions. SQL producers call "
+            "the function `outbox_record`. The view `outbox_events` shows payloads as JSON."
         },
     )
     Table(
@@ -97,23 +96,23 @@ def metadata(schema: str = "public") -> MetaData:
             BigInteger,
             primary_key=True,
             autoincrement=False,
-            doc="its number; two relays cannot seal the same one",
+            doc="batch number; two relays cannot seal the same number",
         ),
         Column(
             "token",
             Uuid,
             nullable=False,
             server_default=text("gen_random_uuid()"),
-            doc="tells it from a batch of that number in another history of the database",
+            doc="distinguishes batches that reuse a number after a failover or restore",
         ),
         Column("epoch", Integer, nullable=False, doc="the epoch it was sealed in"),
-        Column("prev", _Named("pg_snapshot"), nullable=False, doc="the snapshot before"),
-        Column("snap", _Named("pg_snapshot"), nullable=False, doc="the snapshot that it reads up to"),
-        Column("after", BigInteger, nullable=False, doc="position after which it begins"),
-        Column("last", BigInteger, nullable=False, doc="its last position"),
-        Column("done", Boolean, nullable=False, doc="whether the window ends with it"),
-        Column("events", Integer, nullable=False, doc="how many there are in it"),
-        Column("sealed_at", time, nullable=False, server_default=now, doc="when"),
+        Column("prev", _Named("pg_snapshot"), nullable=False, doc="snapshot at the start of the window"),
+        Column("snap", _Named("pg_snapshot"), nullable=False, doc="snapshot at the end of the window"),
+        Column("after", BigInteger, nullable=False, doc="lower position bound, exclusive"),
+        Column("last", BigInteger, nullable=False, doc="upper position bound, inclusive"),
+        Column("done", Boolean, nullable=False, doc="whether this is the window's last batch"),
+        Column("events", Integer, nullable=False, doc="number of events"),
+        Column("sealed_at", time, nullable=False, server_default=now, doc="time of sealing"),
         Column(
             "sealed_by",
             _Named("xid8"),
@@ -121,26 +120,26 @@ def metadata(schema: str = "public") -> MetaData:
             "NULL: sealed by a relay that predates `outbox_0007`",
         ),
         info={
-            "doc": "The sealed batches. One is the rows visible in `snap`, not visible in `prev`, at positions after "
-            "`after` up to `last`: the same rows in the same order whenever it is read."
+            "doc": "Sealed batches. A batch consists of the rows visible in `snap` but not in `prev`, at positions "
+            "above `after` up to `last`. Every read returns the same rows in the same order."
         },
     )
     Table(
         "outbox_stream",
         meta,
         Column("stream", Text, nullable=False, doc="the stream's name, without `OUTBOX_KEY_PREFIX`"),
-        Column("seq", BigInteger, nullable=False, doc="the batch"),
-        Column("lanes", Integer, nullable=False, doc="over how many lanes its topic was spread then"),
+        Column("seq", BigInteger, nullable=False, doc="batch number"),
+        Column("lanes", Integer, nullable=False, doc="the topic's lane count at the time of sealing"),
         Column("events", Integer, nullable=False, doc="how many of the batch's events are in this stream"),
         PrimaryKeyConstraint("stream", "seq"),
-        info={"doc": "Which batches a stream is made of."},
+        info={"doc": "The batches that contain events for each stream."},
     )
     Table(
         "outbox_epoch",
         meta,
-        Column("epoch", Integer, primary_key=True, autoincrement=False, doc="its number"),
-        Column("opened_at", time, nullable=False, server_default=now, doc="when it began"),
-        Column("timeline", Integer, doc="PostgreSQL's timeline that it began on; NULL: the server does not say it"),
+        Column("epoch", Integer, primary_key=True, autoincrement=False, doc="epoch number"),
+        Column("opened_at", time, nullable=False, server_default=now, doc="start time"),
+        Column("timeline", Integer, doc="PostgreSQL timeline at the start; NULL: not reported by the server"),
         Column(
             "adopted",
             Boolean,
@@ -149,41 +148,42 @@ def metadata(schema: str = "public") -> MetaData:
             doc="whether it began with the adoption of a moved outbox, which restarts batch numbers",
         ),
         info={
-            "doc": "The epochs: a new one begins when the database may have gone back (failover, point-in-time restore)."
+            "doc": "Epochs. A new one begins when the database may have reverted to an earlier state (failover, "
+            "point-in-time restore)."
         },
     )
     Table(
         "outbox_group",
         meta,
-        Column("stream", Text, nullable=False, doc="the stream"),
-        Column("name", Text, nullable=False, doc="the group, which is the consumer's name"),
+        Column("stream", Text, nullable=False, doc="stream name"),
+        Column("name", Text, nullable=False, doc="group name, equal to the consumer name"),
         Column(
             "acked",
             BigInteger,
             nullable=False,
             server_default=text("0"),
-            doc="everything of the stream up to this batch is acknowledged; it never goes back",
+            doc="batch up to which the group has acknowledged the stream; never decreases",
         ),
-        Column("acked_at", time, nullable=False, server_default=now, doc="when that last moved"),
+        Column("acked_at", time, nullable=False, server_default=now, doc="when `acked` last advanced"),
         Column("seen_at", time, nullable=False, server_default=now, doc="when the group was last seen in Redis"),
         PrimaryKeyConstraint("stream", "name"),
         info={
-            "doc": "How far the consumer groups are: what a lost stream is published again from, and what may be "
-            "dropped."
+            "doc": "Consumer group progress. Determines where republishing of a lost stream starts and which events "
+            "retention may drop."
         },
     )
     Table(
         "outbox_pause",
         meta,
-        Column("stream", Text, primary_key=True, doc="the stream"),
+        Column("stream", Text, primary_key=True, doc="stream name"),
         Column(
             "reason",
             Text,
             nullable=False,
             doc="`memory` (`OUTBOX_MAX_MEMORY_SHARE`) or `length` (`OUTBOX_MAX_STREAM_LENGTH`)",
         ),
-        Column("since", time, nullable=False, server_default=now, doc="since when"),
-        info={"doc": "Streams that the relay has paused, for as long as they are."},
+        Column("since", time, nullable=False, server_default=now, doc="start of the pause"),
+        info={"doc": "Streams currently paused by the relay."},
     )
     return meta
 

@@ -1,7 +1,7 @@
-"""What both sides measure: small frozen records handed to one observer.
+"""Relay and consumer measurements: small frozen records passed to one observer.
 
-An observer is any callable that takes a measurement. A broken observer cannot break the work: its error is logged once
-a minute at most. Measurements carry names and numbers, never payloads, ids of events or addresses.
+An observer is any callable that takes a measurement. Its exceptions never interrupt processing and are logged at most
+once per minute. Measurements contain names and numbers, never payloads, event IDs or connection URLs.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Final, Self
 
 _log = logging.getLogger(__name__)
 
-#: Limits of the numbers in `Durations.within`, in seconds; the last number has all that took longer.
+#: Upper bounds of the `Durations.within` buckets, in seconds. A final bucket counts longer durations.
 LIMITS_SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """How long many things took, in a few numbers.
+    """A histogram of durations.
 
     Attributes:
-        within: how many took longer than the limit before, and no longer than this one (`LIMITS_SECONDS`).
-        seconds: all of them together.
+        within: Non-cumulative count per bucket. The upper bounds (`LIMITS_SECONDS`) are inclusive.
+        seconds: Sum of all durations.
     """
 
     within: tuple[int, ...] = (0,) * (len(LIMITS_SECONDS) + 1)
@@ -35,7 +35,7 @@ class Durations:
 
     @classmethod
     def of(cls, seconds: Iterable[float]) -> Self:
-        """From what each took."""
+        """Build a histogram from individual durations."""
         ordered = sorted(seconds)
         places = [0, *(bisect_right(ordered, limit) for limit in LIMITS_SECONDS), len(ordered)]
         return cls(tuple(after - before for before, after in pairwise(places)), sum(ordered))
@@ -55,7 +55,7 @@ class Sealed:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The relay published `events` of one batch to one stream; `repair` if they had been there before or failed then."""
+    """The relay published `events` of one batch to one stream. `repair` is true if they were republished or late."""
 
     stream: str
     batch: int
@@ -66,7 +66,7 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class StreamFailed:
-    """Publishing to one stream failed for Redis' reasons; nothing is counted against an event."""
+    """Publishing to a stream failed with a Redis error. The failure is not counted against any event."""
 
     stream: str
     code: str
@@ -74,14 +74,14 @@ class StreamFailed:
 
 @dataclass(frozen=True, slots=True)
 class WaitedInVain:
-    """What was published was not as safe in time as OUTBOX_WAIT_… asks; the relay publishes nothing more before it is."""
+    """Redis did not confirm the durability set by OUTBOX_WAIT_… in time. Publishing stops until it does."""
 
     code: str
 
 
 @dataclass(frozen=True, slots=True)
 class StreamBehind:
-    """A stream lacks batches that were sealed: it is new, it failed, or Redis lost data. `after` is the last it has."""
+    """A stream lacks the sealed batches after `after`: it is new, publishing failed, or Redis lost data."""
 
     stream: str
     after: int
@@ -89,7 +89,7 @@ class StreamBehind:
 
 @dataclass(frozen=True, slots=True)
 class StreamPaused:
-    """The relay pauses a stream, because of its length or of Redis' memory; `reason` None: it goes on."""
+    """The relay paused a stream because of its length or Redis memory use, or resumed it if `reason` is None."""
 
     stream: str
     reason: str | None
@@ -105,9 +105,9 @@ class Trimmed:
 
 @dataclass(frozen=True, slots=True)
 class EventsLost:
-    """A stream holds `events` that PostgreSQL no longer has: it went back (failover, restore) after they were published.
+    """A stream contains published events that PostgreSQL lost in a failover or restore.
 
-    None: it may hold some; the outbox was too large to look.
+    `events` is None if the outbox was too large to check.
     """
 
     stream: str
@@ -116,21 +116,21 @@ class EventsLost:
 
 @dataclass(frozen=True, slots=True)
 class StandBy:
-    """Another relay sealed batch `batch` first; None: this one is at work again."""
+    """Another relay sealed `batch` first. If `batch` is None, this relay is active again."""
 
     batch: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class RoundFailed:
-    """A round of the relay ended with an error, a server that is away, say; `code` is Redis' or PostgreSQL's (SQLSTATE)."""
+    """A relay iteration failed. `code` is the Redis error code, the SQLSTATE or ``unreachable``."""
 
     code: str
 
 
 @dataclass(frozen=True, slots=True)
 class Outcomes:
-    """A consumer finished a batch of deliveries; `counts` by outcome (see `consumer.process.Outcome`)."""
+    """A consumer finished a batch of deliveries; `counts` is keyed by `consumer.processing.outcomes.Outcome`."""
 
     consumer: str
     counts: dict[str, int]
@@ -139,7 +139,7 @@ class Outcomes:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """How long the events of a batch that were applied `took` from being recorded; jobs: from when they were to run."""
+    """Latency of a batch's applied events, measured from recording or, for jobs, from the scheduled time."""
 
     consumer: str
     took: Durations
@@ -147,8 +147,12 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """Whether a consumer pauses, and why: so many ``dead_letters`` that it tries nothing, or so many events ``waiting`` for
-    another try that it reads nothing new. Said again and again, since who listens may have begun later."""
+    """A consumer's pause state, reported repeatedly for observers that start late.
+
+    Attributes:
+        dead_letters: Processing is paused because of too many dead letters.
+        waiting: Reading is paused because too many events await a retry.
+    """
 
     consumer: str
     dead_letters: bool
@@ -157,7 +161,7 @@ class Paused:
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """A consumer took over `deliveries` of others, and found `missing` entries deleted while pending."""
+    """A consumer claimed `deliveries` from other workers and found `missing` entries deleted while pending."""
 
     consumer: str
     deliveries: int
@@ -184,7 +188,7 @@ Observer = Callable[[Measurement], None]
 
 
 def guarded(observer: Observer | None) -> Observer:
-    """`observer` made safe to call: its errors are logged, once a minute at most, and swallowed."""
+    """Wrap `observer` so that its exceptions are suppressed, and logged at most once per minute."""
     if observer is None:
         return lambda measurement: None
     muted_until = 0.0

@@ -1,6 +1,6 @@
-"""`outbox top`: how things stand, again and again, what is wrong first. Changes nothing.
+"""`outbox top`: a read-only live status display, with problems first.
 
-A thread of rich's draws; ours asks the servers, and may have to wait for them: what is shown then says how old it is.
+Rich renders in its own thread. While the main thread is blocked on a server, the display shows the age of its data.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from outbox.settings import RelaySettings
 from outbox.watch import PATIENCE_SECONDS, Look, left_for, look, look_twice, problems, unsealed
 from outbox.words import lasting, one_line, plain
 
-#: Rates of so many looks are drawn.
+#: Number of snapshots in the rate charts.
 _HISTORY = 40
 _BARS = "▁▂▃▄▅▆▇█"
-#: Columns wide where there is no terminal.
+#: Output width without a terminal, in columns.
 _WIDTH = 160
 
 
 class Screen:
-    """What is drawn; `looks` and `error` change meanwhile."""
+    """The renderable display. `looks` and `error` are updated concurrently with rendering."""
 
     def __init__(self, schema: str) -> None:
         self.schema = schema
@@ -45,7 +45,7 @@ class Screen:
         self._begun = time.monotonic()
 
     def see(self, settings: RelaySettings, consumer_schema: str) -> None:
-        """Look once more; a server that is away is no reason to end."""
+        """Take a snapshot. Server errors are displayed instead of raised."""
         try:
             last = look(settings, consumer_schema, self.looks[-1] if self.looks else None)
             self.looks = [*self.looks[1 - _HISTORY :], last]
@@ -57,7 +57,7 @@ class Screen:
         yield self.drawn(console.size.width, console.size.height if console.is_terminal else 10_000)
 
     def drawn(self, width: int, height: int) -> Group:
-        """All that fits, the most important first."""
+        """Render as much as fits, in order of importance."""
         last = self.looks[-1] if self.looks else None
         silent = time.monotonic() - (last.at if last else self._begun)
         wrong = (
@@ -115,7 +115,7 @@ def _warnings(lines: Sequence[str], most: int) -> list[Text]:
     return [Text(f"! {plain(line)}", style="bold red", no_wrap=True, overflow="ellipsis") for line in shown]
 
 
-#: Columns of the table, and how much each matters: the least is left out first where the terminal is narrow.
+#: Column priorities. A narrow terminal drops the lowest first.
 _STREAM_COLUMNS = {
     "stream": 9, "group": 9, "applied/s": 7, "behind": 8, "oldest": 6, "pending": 5, "waiting": 3, "dead": 4, "unpublished": 2,
     "entries": 1,
@@ -126,7 +126,7 @@ _QUEUE_COLUMNS = {
 
 
 def _streams(last: Look, width: int, height: int) -> Table | None:
-    """A line for each group, the one that is the farthest behind first."""
+    """Build a table with one row per group, largest backlog first."""
     streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
@@ -134,7 +134,7 @@ def _streams(last: Look, width: int, height: int) -> Table | None:
 
 
 def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
-    """Events that the group has still to do; as the relay has last written it down, where Redis does not tell."""
+    """Return the group's backlog. Falls back to the relay's stored progress if Redis does not report it."""
     if group is None:
         return stream.unpublished or 0
     left = left_for(group)
@@ -155,7 +155,7 @@ def _cells(last: Look, stream: StreamStatus, group: GroupStatus | None) -> list[
 
 
 def _queues(last: Look, width: int, height: int) -> Table | None:
-    """The one with the most jobs to do first."""
+    """Build a table with one row per queue, most ready jobs first."""
     found, rows = last.found, []
     for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
         stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
@@ -177,7 +177,7 @@ def _number(value: int | None) -> str:
 
 
 def _table(columns: Mapping[str, int], rows: Sequence[Sequence[str]], width: int, height: int) -> Table | None:
-    """As many columns and rows as fit; None: not even one row does, or there is none."""
+    """Build a table of the columns and rows that fit, or return None if it would have no rows."""
     if not rows or height < 2:
         return None
     names = list(columns)
@@ -197,10 +197,10 @@ def _table(columns: Mapping[str, int], rows: Sequence[Sequence[str]], width: int
 
 
 def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) -> None:
-    """Draw until q or Ctrl-C; without a terminal, print how things stand once, with the rates of one second.
+    """Refresh until q or Ctrl-C. Without a terminal, print the status once, with rates over one second.
 
     Raises:
-        SchemaError, psycopg.Error: there is no terminal, and PostgreSQL does not answer.
+        SchemaError, psycopg.Error: The status query failed. Raised only without a terminal.
     """
     screen = Screen(settings.schema_name)
     if not sys.stdout.isatty():
@@ -208,7 +208,7 @@ def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) 
         screen.looks = [look_twice(settings, consumer_schema)]
         console.print(screen)
         return
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the terminal is to be left as it was
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # restore the terminal on SIGTERM too
     try:
         with (
             _keys() as asked_to_end,
@@ -227,9 +227,9 @@ def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) 
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], bool]]:
-    """Gives a function that waits for so many seconds, or until q is typed, and says whether it was. What is typed is not shown."""
+    """Disable echo and yield a function that waits up to the given seconds and returns whether q was pressed."""
     if not sys.stdin.isatty():
-        yield lambda seconds: bool(time.sleep(seconds))  # type: ignore[func-returns-value]  # None: go on
+        yield lambda seconds: bool(time.sleep(seconds))  # type: ignore[func-returns-value]  # always False
         return
 
     def wait(seconds: float) -> bool:

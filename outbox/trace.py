@@ -1,8 +1,8 @@
-"""The path of one event: outbox, batch, stream or queue, groups, and what the consumers' tables say. Changes nothing.
+"""Trace one event through the outbox, batch, stream or queue, groups and consumer tables. Read-only.
 
-The outbox has no index on ids, which writers would pay for. An id of version 7 says when it was made, and positions are given in the
-order of time, so that only a minute of the outbox is read. Any other id, and one that is not found there, is looked for from
-the newest event back, for a limited time.
+The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains its creation time and positions follow
+time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
+backwards from the newest event for a limited time.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from outbox.transport import Marker, Router
 from outbox.transport.base import JobState, queue_of, stream_of, topic_of
 from outbox.words import lasting
 
-#: Where an id of version 7 is looked for: so long before and after it was made, by the clock of whoever made it.
+#: Search range around the timestamp of a UUIDv7, which comes from the producer's clock.
 _BEFORE, _AFTER = timedelta(seconds=10), timedelta(seconds=60)
-#: Positions that are looked at between two looks at the clock.
+#: Positions scanned between deadline checks.
 _PAGE = 100_000
-#: So many events of a key are shown.
+#: Maximum events listed for a topic or key.
 MOST: Final = 20
-#: How long a Redis or PostgreSQL that hangs is waited for.
+#: Response timeouts.
 _REDIS_SECONDS, _DATABASE_SECONDS = 1.0, 10.0
-#: What takes longer than this is not as it should be.
+#: Longer delays are reported as problems.
 _SOON_SECONDS = 5.0
 
 State = Literal["done", "open", "wrong", "unknown"]
@@ -42,14 +42,14 @@ State = Literal["done", "open", "wrong", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A line of the path.
+    """One line of a trace.
 
     Attributes:
-        at: when it happened; None: it has not, or it is not known.
+        at: Time of the step, or None if it is unknown or has not happened.
         place: ``outbox``, ``relay``, ``stream``, ``queue`` or ``consumer``.
-        text: what happened, or has not; may hold names that strangers gave.
-        state: ``done``; ``open``: it is still to come; ``wrong``: somebody has to do something; ``unknown``.
-        do: what to do, or what comes next; empty: nothing.
+        text: Description, which may contain untrusted names.
+        state: ``done``, ``open`` (still expected), ``wrong`` (needs intervention) or ``unknown``.
+        do: Suggested action or next step, if any.
     """
 
     at: datetime | None
@@ -61,11 +61,11 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class GroupTrace:
-    """How a consumer group stands to the event.
+    """A consumer group's delivery state for the event.
 
     Attributes:
-        state: ``undelivered``; ``pending``: delivered and not acknowledged; ``acknowledged``; ``unknown``.
-        by: the process at which it is pending, for `seconds`, after `count` deliveries.
+        state: ``undelivered``, ``pending`` (delivered but not acknowledged), ``acknowledged`` or ``unknown``.
+        by: The process that has held the pending delivery for `seconds`, after `count` deliveries.
     """
 
     name: str
@@ -77,26 +77,26 @@ class GroupTrace:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """All that is known of an event.
+    """The state of one event in PostgreSQL and Redis.
 
     Attributes:
-        now: when this was looked up, by the database's clock.
-        schema: of the outbox.
-        event: its row in the outbox; None: it is not there, or was not found.
-        payload: only where it was asked for.
-        searched: whether the whole outbox was searched, where the event was not found.
-        kept_since: when the oldest event was recorded that the outbox still has.
-        sealed: whether it is part of a batch.
-        batch: that batch; None also where it is so old that retention has deleted it.
-        relays: relays that are connected; None: it cannot be told through a pooler.
-        stream: where it was published, or will be.
-        published_batch: the newest batch that the stream has; None: it has none, or Redis does not answer.
-        paused: why the relay does not publish to the stream.
-        entry: the event's entry there; None: there is none (any more), or it was not found.
-        groups: of the stream.
-        job: of a queue, the job as Redis has it, without what is in its fields.
-        ledger, dead, waiting: what the consumers' tables say; None: they are in another database or schema.
-        redis_error: how Redis failed to answer.
+        now: Time of the lookup, by the database clock.
+        schema: The outbox schema.
+        event: The outbox row, or None if not found.
+        payload: Set only on request.
+        searched: False if the search timed out before covering the whole outbox.
+        kept_since: Recording time of the oldest retained event.
+        sealed: Whether the event belongs to a batch.
+        batch: That batch, unless retention has deleted it.
+        relays: Number of connected relays. None behind a pooler, or if not queried.
+        stream: The destination stream.
+        published_batch: The stream's newest batch. None if it has none or Redis is unavailable.
+        paused: The stream's pause reason.
+        entry: The stream entry ID, or None if not found.
+        groups: The stream's consumer groups.
+        job: For a queue, the job's state in Redis, without its fields or result.
+        ledger, dead, waiting: Rows of the consumer tables. None if those are in another database or schema.
+        redis_error: The error from a failed Redis request.
     """
 
     id: uuid.UUID
@@ -122,12 +122,12 @@ class Trace:
 
     @property
     def known(self) -> bool:
-        """Whether anybody has heard of the event."""
+        """Whether any record of the event was found."""
         return bool(self.event or self.job or self.ledger or self.dead or self.waiting)
 
     @property
     def steps(self) -> list[Step]:
-        """The path as a story, in its order; the last lines are what is next, or what is wrong."""
+        """The steps in order, ending with any pending steps or problems."""
         return [*_recorded(self), *_published(self), *_consumed(self)]
 
 
@@ -135,16 +135,16 @@ def trace(
     settings: RelaySettings, event_id: uuid.UUID, consumer_schema: str = "public", *, payload: bool = False,
     search_seconds: float = 10.0,
 ) -> Trace:  # fmt: skip
-    """Look up the path of one event; changes nothing.
+    """Trace one event. Read-only.
 
     Args:
-        consumer_schema: where the consumers' tables are, if they are in the same database.
-        payload: have `Trace.payload`.
-        search_seconds: how long the outbox is searched where the id does not say when it was made, or is not found there.
+        consumer_schema: Schema of the consumer tables, if they are in the same database.
+        payload: Include `Trace.payload`.
+        search_seconds: Time limit for scanning the outbox when the ID's timestamp does not locate the event.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached, or does not answer. Where Redis does not, that is `Trace.redis_error`.
+        SchemaError: The tables are missing or at an incompatible revision.
+        psycopg.Error: PostgreSQL is unavailable. Redis errors are returned in `Trace.redis_error`.
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
         event, searched = _find(store, connection, event_id, search_seconds)
@@ -178,10 +178,10 @@ def trace(
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """Events of a topic or key, the newest first, at most `MOST`.
+    """Up to `MOST` events of a topic or key, newest first.
 
     Attributes:
-        searched: whether there was time to look for so many in the whole outbox, which has no index on keys.
+        searched: False if the search timed out. The outbox has no index on keys.
     """
 
     events: list[OutboxRow] = field(default_factory=list)
@@ -191,11 +191,11 @@ class Newest:
 def newest_events(
     settings: RelaySettings, topic: str | None, key: str | None, *, search_seconds: float = 10.0
 ) -> Newest:
-    """The newest events of a topic, a key or both.
+    """Return the newest events of a topic, a key or both.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached, or does not answer.
+        SchemaError: The tables are missing or at an incompatible revision.
+        psycopg.Error: PostgreSQL is unavailable.
     """
     found: list[OutboxRow] = []
     deadline = time.monotonic() + search_seconds
@@ -212,7 +212,7 @@ def newest_events(
 
 
 def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: float) -> tuple[OutboxRow | None, bool]:
-    """The event's row, and whether it is known to be nowhere else."""
+    """Return the event's row, if any, and whether the search finished in time."""
     deadline = time.monotonic() + seconds
     try:
         with reading(connection, max(seconds, 1.0)):
@@ -233,10 +233,10 @@ _TIME_IS_UP: Final = (TimeoutError, psycopg.errors.QueryCanceled)
 
 
 def _from_the_newest(store: Store, connection: Connection, deadline: float) -> Iterator[int]:
-    """The last positions of the outbox's pages, from the newest event back.
+    """Yield the last position of each outbox page, newest first.
 
     Raises:
-        TimeoutError: there are more, and no time for them.
+        TimeoutError: The deadline passed with pages remaining.
     """
     lowest, last = store.positions(connection)
     while last >= lowest and last > 0:
@@ -247,20 +247,20 @@ def _from_the_newest(store: Store, connection: Connection, deadline: float) -> I
 
 
 def _stream(store: Store, connection: Connection, settings: RelaySettings, event: OutboxRow) -> str:
-    """Where the event goes: as the newest batch was spread over lanes, since only the relay is sure to know the setting."""
+    """Return the event's stream, using the newest batch's lane count: local settings may differ from the relay's."""
     heads = [head for head in store.heads(connection) if topic_of(head.stream) == event.topic]
     newest = max(heads, key=lambda head: head.seq, default=None)
     return stream_of(event.topic, event.key, newest.lanes if newest else settings.lanes.get(event.topic, 1))
 
 
 def _in_redis(transport: Router, found: Trace, declared: dict[str, int]) -> Trace:
-    """With what Redis knows.
+    """Add the event's state in Redis to the trace.
 
     Raises:
-        TransportError: it does not answer, or the stream cannot be used.
+        TransportError: Redis is unavailable or the stream cannot be used.
     """
     stream = found.stream
-    if stream is None:  # a job that was added without a transaction is in no outbox
+    if stream is None:  # a job added without a transaction bypasses the outbox
         for state in transport.lists.queues():
             if job := transport.lists.job(state.queue, found.id):
                 return replace(found, job=_without_payload(job))
@@ -291,8 +291,10 @@ def _without_payload(job: JobState) -> JobState:
 
 
 def _by_batches(found: Trace, declared: dict[str, int]) -> list[GroupTrace]:
-    """How the groups stand to an event that has no entry, as far as the relay has written it down. No batch is forgotten that a
-    group still needs."""
+    """Derive group states from stored progress, for an event without a stream entry.
+
+    A deleted batch counts as acknowledged, because retention keeps every batch that a group needs.
+    """
     return [
         GroupTrace(
             name, "acknowledged" if found.sealed and (not found.batch or acked >= found.batch.seq) else "unknown"
@@ -301,7 +303,7 @@ def _by_batches(found: Trace, declared: dict[str, int]) -> list[GroupTrace]:
     ]
 
 
-# --- the story -----------------------------------------------------------------------------------------------------
+# --- trace steps -----------------------------------------------------------------------------------------------------
 
 
 def _recorded(found: Trace) -> Iterator[Step]:
@@ -407,7 +409,7 @@ def _consumed(found: Trace) -> Iterator[Step]:
         if row.outcome not in ("waiting", "dead"):
             yield Step(row.processed_at, "consumer", f"{row.outcome} by {row.consumer}")
     for group in found.groups:
-        # What is known of a job says more than what is known of its queue.
+        # A job's own state is more precise than its queue's progress.
         if (group.name not in ended and not found.job) or group.state == "pending":
             yield _standing(found, group, group.name in ended)
     for aside in found.waiting or ():
@@ -432,7 +434,7 @@ def _attempts(aside: PutAside) -> str:
 
 
 def _standing(found: Trace, group: GroupTrace, done: bool) -> Step:
-    """A group of which the ledger says nothing, or that has not acknowledged the event."""
+    """Describe a group that has no ledger row for the event or has not acknowledged it."""
     name = group.name
     if group.state == "pending":
         what = f"{'not acknowledged yet' if done else 'pending'} by {name}: at {group.by} for {lasting(group.seconds or 0)}, "

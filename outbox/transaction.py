@@ -1,5 +1,4 @@
-"""The transaction that a caller is in, on every kind of connection that is taken: SQLAlchemy's and psycopg's, sync and async,
-and Django's."""
+"""Access the caller's transaction on SQLAlchemy, psycopg (both sync and async) and Django connections."""
 
 from __future__ import annotations
 
@@ -40,14 +39,14 @@ _NO_TABLE = psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName
 
 
 def connection_of(session: Caller, function: str) -> Connection | psycopg.Connection[Any]:
-    """The connection that a session's statements go through; sends nothing.
+    """Return the session's connection without executing a statement.
 
     Args:
-        function: who asks, for the error.
+        function: The calling function's name, for error messages.
 
     Raises:
-        NoTransaction: it commits every statement by itself.
-        TypeError: it is none that is taken.
+        NoTransaction: The connection is in autocommit mode.
+        TypeError: The session type is not supported.
     """
     if hasattr(session, "in_atomic_block"):
         session = _beneath_django(session, function)
@@ -65,11 +64,10 @@ def connection_of(session: Caller, function: str) -> Connection | psycopg.Connec
 
 
 def _beneath_django(django: Any, function: str) -> psycopg.Connection[Any]:
-    """The driver's connection, as Django gives it to its own cursors: in the right thread, and not in a block that will be rolled
-    back whatever happens."""
+    """Return the driver connection, after Django's checks for the wrong thread and for a broken atomic block."""
     django.validate_no_broken_transaction()
     with django.cursor() as cursor:
-        # psycopg's connection is its own `connection`, and so it is found beneath one that `consumer.django` has lent.
+        # A psycopg connection's `connection` is itself, so this also unwraps the proxy from `consumer.django`.
         found = getattr(cursor.connection, "connection", None)
     if not isinstance(found, psycopg.Connection):
         raise TypeError(
@@ -80,10 +78,10 @@ def _beneath_django(django: Any, function: str) -> psycopg.Connection[Any]:
 
 
 async def run_sync(session: AsyncCaller, function: str, work: Callable[[Any], _T]) -> _T:
-    """Call `work` with the sync session or connection beneath one of SQLAlchemy's asyncio; whatever drives that one.
+    """Call `work` with the sync counterpart of an async SQLAlchemy session or connection, on any driver.
 
     Raises:
-        TypeError: it is none of them.
+        TypeError: The session type is not supported.
     """
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
@@ -96,15 +94,15 @@ async def run_sync(session: AsyncCaller, function: str, work: Callable[[Any], _T
 
 
 def refuse_autocommit(connection: Any) -> None:
-    """Refuse a driver connection that is in autocommit mode, unless a transaction was begun on it all the same.
+    """Require a driver connection to be transactional.
 
     Raises:
-        NoTransaction: it is refused.
+        NoTransaction: It is in autocommit mode and has no explicit transaction open.
     """
     if getattr(connection, "autocommit", False) in (
         False,
         -1,
-    ):  # -1: sqlite3's own way, which begins by itself, in rehearsals
+    ):  # -1: sqlite3's legacy mode, which begins transactions implicitly (rehearsals)
         return
     info = getattr(connection, "info", None)
     if info is not None and getattr(info, "transaction_status", None) == TransactionStatus.INTRANS:
@@ -116,10 +114,12 @@ def refuse_autocommit(connection: Any) -> None:
 
 
 class explained:
-    """Say what to run where our own statement met no table. (A class, since a generator's context costs a writer ten times as much.)
+    """Translate a missing-table error into one that names the migration command.
+
+    This is a class because a generator-based context manager costs ten times as much on the write path.
 
     Raises:
-        SchemaError: the tables of `branch` are not there.
+        SchemaError: The tables of `branch` do not exist.
     """
 
     __slots__ = ("branch", "schema")

@@ -1,7 +1,6 @@
-"""Looks at how things stand that follow one another: how fast events go, and what a person should know, the worst first.
+"""Status snapshots, event rates and current problems, shared by `outbox top` and the dashboard.
 
-What `outbox top` and the dashboard have in common. The doctor looks at the servers and what is set there, which changes seldom; this
-is what changes all the time.
+This module covers runtime state. The doctor checks server configuration.
 """
 
 from __future__ import annotations
@@ -19,19 +18,20 @@ from outbox.operations import GroupStatus, Overview, StreamStatus, overview
 from outbox.settings import RelaySettings
 from outbox.words import lasting
 
-#: How long PostgreSQL may take for an answer before it is said to be away.
+#: Response timeout after which PostgreSQL is reported as unavailable.
 PATIENCE_SECONDS: Final = 5.0
-#: An event that waits for the relay for longer is not as it should be; and one that waits for a consumer.
+#: Backlog ages above which the relay and a consumer, respectively, are reported as behind.
 _LATE_SECONDS, BEHIND_SECONDS = 10.0, 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Events a second between two looks.
+    """Events per second between two snapshots.
 
     Attributes:
-        recorded: committed; published: added to streams and queues, again or for the first time.
-        applied: acknowledged by consumers, each counted for itself; by stream and group.
+        recorded: Committed to the outbox.
+        published: Added to streams and queues, including republished events.
+        applied: Acknowledged, by stream and group.
     """
 
     recorded: float = 0.0
@@ -41,7 +41,7 @@ class Rates:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """How things stood, at `at` by the process' clock."""
+    """A status snapshot, taken at monotonic time `at`."""
 
     at: float
     found: Overview
@@ -49,13 +49,13 @@ class Look:
 
 
 def look(settings: RelaySettings, consumer_schema: str = "public", before: Look | None = None) -> Look:
-    """Look once.
+    """Take a status snapshot.
 
     Args:
-        before: an earlier look, for `Look.rates`.
+        before: An earlier snapshot, used to compute `Look.rates`.
 
     Raises:
-        SchemaError, psycopg.Error: as `outbox.operations.status`.
+        SchemaError, psycopg.Error: See `outbox.operations.status`.
     """
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
     found = overview(settings, consumer_schema, PATIENCE_SECONDS, since)
@@ -64,7 +64,7 @@ def look(settings: RelaySettings, consumer_schema: str = "public", before: Look 
 
 
 def look_twice(settings: RelaySettings, consumer_schema: str = "public") -> Look:
-    """A look with the rates of one second."""
+    """Take a snapshot with rates measured over one second."""
     first = look(settings, consumer_schema)
     time.sleep(1)
     return look(settings, consumer_schema, first)
@@ -91,17 +91,17 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
 
 
 def unsealed(found: Overview) -> int:
-    """Committed events that no relay has seen yet."""
+    """Count committed events that are not sealed yet."""
     return sum(count for count, _ in found.status.unsealed.values())
 
 
 def left_for(group: GroupStatus) -> int | None:
-    """Events that are there for the group, and that it has not acknowledged."""
+    """Count the group's undelivered and pending events, or return None if unknown."""
     return None if group.undelivered is None else group.undelivered + group.pending
 
 
 def problems(found: Overview) -> list[Finding]:
-    """What a person should look at, and what to do, the worst first."""
+    """Return current problems and their remedies, errors first."""
     seen = [*_of_the_relay(found), *_of_consumers(found)]
     if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
         seen.append(warning(
@@ -121,7 +121,7 @@ def _of_the_relay(found: Overview) -> Iterator[Finding]:
         yield error("stale-relay", *parted(status.stale))
     elif status.moved:
         yield error("relay-missing", *parted(NOT_ADOPTED))
-    elif status.relays == 0 and not status.redis_error:  # without Redis, or refused by it, relays come and go
+    elif status.relays == 0 and not status.redis_error:  # relays disconnect between retries while Redis fails
         yield error("relay-missing", "no relay is connected", "Start one: outbox relay")
     for stream in status.streams:
         if stream.paused:

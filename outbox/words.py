@@ -1,10 +1,10 @@
-"""How things are said to people: durations, errors, and texts that strangers have given."""
+"""Format durations, errors and untrusted text for display."""
 
 from __future__ import annotations
 
 
 def lasting(seconds: float) -> str:
-    """A duration."""
+    """Format a duration in days, hours, minutes or seconds."""
     for unit, size in (("days", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -12,12 +12,12 @@ def lasting(seconds: float) -> str:
 
 
 def one_line(error: object) -> str:
-    """What an error says; PostgreSQL's have many lines."""
+    """Collapse an error message to one line. PostgreSQL messages often span several."""
     return " ".join(str(error).split())
 
 
 def plain(text: str | None) -> str:
-    """A stranger's text for a terminal, where control characters are commands: they are shown as escapes."""
+    """Escape control characters in untrusted text, so that a terminal does not interpret them."""
     if text is None:
         return "-"
     if text.isprintable():

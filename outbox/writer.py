@@ -1,10 +1,10 @@
 """Record events in the caller's transaction.
 
-`record` inserts at once, in one statement, on the connection that the business data goes through, so that savepoints and
-rollbacks mean what people expect. Pending changes of a Session are flushed first: the business rows' locks are then taken
-before the event gets its position, and that is what keeps one key's events in commit order.
+`record` inserts immediately, in one statement, on the connection that carries the business data, so savepoints and
+rollbacks apply to both. A Session is flushed first, so the business rows are locked before the event gets its position.
+This keeps each key's events in commit order.
 
-What is asynchronous in SQLAlchemy runs the same code (`run_sync`); psycopg's asynchronous connection differs in two lines.
+Async SQLAlchemy runs the same code through `run_sync`. Only psycopg's AsyncConnection has a separate path.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from outbox.transaction import SESSIONS, Caller, connection_of, explained, refus
 if TYPE_CHECKING:
     from outbox.transaction import AsyncCaller
 
-_MAX_EVENTS = 1000  # PostgreSQL takes 65,535 parameters in a statement
+_MAX_EVENTS = 1000  # PostgreSQL allows 65,535 parameters per statement
 
 
 class Writer:
-    """Records events into one outbox. `outbox.record` and `outbox.record_async` are those of ``Writer()``.
+    """Records events into one outbox. `outbox.record` and `outbox.record_async` use a default ``Writer()``.
 
     Args:
-        schema: schema of the outbox table.
-        max_payload_bytes: largest encoded payload that is accepted; Redis holds every published event in memory.
+        schema: Schema of the outbox table.
+        max_payload_bytes: Maximum encoded payload size. Redis holds every published event in memory.
 
     Raises:
-        SettingsError: `schema` is not a name that can be used.
+        SettingsError: `schema` is not a valid name.
     """
 
     def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
@@ -48,18 +48,18 @@ class Writer:
         self.max_payload_bytes = max_payload_bytes
 
     def record(self, session: Caller, *events: Event) -> None:
-        """Record `events`, and jobs, in the transaction of `session`, in this order, with one statement.
+        """Record events and jobs in the transaction of `session`, in the given order, with one statement.
 
         Args:
-            session: a SQLAlchemy Session or Connection, a psycopg 3 connection, or Django's (``django.db.connection``).
+            session: A SQLAlchemy Session or Connection, a psycopg 3 connection, or ``django.db.connection``.
 
         Raises:
-            InvalidEvent: an event is too large, two have the same id, or there are too many; nothing was sent to the
+            InvalidEvent: An event is too large, two share an ID, or there are more than 1,000. Nothing was sent to the
                 database.
-            NoTransaction: the connection commits every statement by itself; nothing was sent to the database.
-            SettingsError: the database is not PostgreSQL.
-            SchemaError: there is no outbox in the schema; says what to run. As after every error of PostgreSQL's, the
-                transaction can only be rolled back.
+            NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
+            SettingsError: The database is not PostgreSQL.
+            SchemaError: The schema has no outbox; the message names the command to run. As after any PostgreSQL error,
+                the transaction must be rolled back.
         """
         rows = self._rows(events)
         connection = connection_of(session, "record")
@@ -67,18 +67,18 @@ class Writer:
             return
         if isinstance(session, SESSIONS):
             session.flush()
-        with explained("outbox", self.schema):  # of the insert alone: a flush may miss tables of the user's
+        with explained("outbox", self.schema):  # excludes the flush, which may hit missing application tables
             if isinstance(connection, psycopg.Connection):
                 connection.execute(store.insert(self.schema, len(rows)), _parameters(rows))
                 return
-            # What SQLAlchemy makes of an insert takes longer than PostgreSQL does; but it alone knows where such a map leads.
+            # SQLAlchemy's overhead exceeds the insert itself, so bypass it unless it has to translate the schema.
             mapped = connection.get_execution_options().get("schema_translate_map")
             if connection.dialect.driver == "psycopg" and not mapped:
                 connection.exec_driver_sql(store.insert(self.schema, len(rows)), tuple(_parameters(rows)))
                 return
             try:
                 connection.execute(self._insert(rows))
-            except SQLAlchemyError as error:  # only now: in a rehearsal any database will do
+            except SQLAlchemyError as error:  # the dialect is checked late because a rehearsal accepts any database
                 if connection.dialect.name == "postgresql":
                     raise
                 raise SettingsError(f"record needs PostgreSQL, not {connection.dialect.name}") from error
@@ -122,7 +122,7 @@ class Writer:
 
 
 def _now_unless_in(event_id: uuid.UUID) -> datetime | None:
-    """The time of an event that has none; a UUIDv7 says it by itself. (`UUID.version` takes ten times as long.)"""
+    """Return the default event time, or None for a UUIDv7, which embeds it. `UUID.version` is ten times slower."""
     bits = event_id.int
     return None if bits >> 76 & 15 == 7 and bits >> 62 & 3 == 2 else datetime.now(UTC)
 

@@ -318,7 +318,7 @@ class Runner:
 def faults(module: str) -> list[Mutation]:
     """All of a module that decides; what only tells the doctor something, at the end of the store, does not."""
     path = Path(module)
-    last = path.read_text().partition("\n# --- what the doctors")[0].count("\n") + 1
+    last = path.read_text().partition("\n# --- doctor queries")[0].count("\n") + 1
     return [one for one in mutations(path, module) if one.line <= last]
 
 
