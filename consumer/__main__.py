@@ -1,4 +1,4 @@
-"""``python -m consumer`` is the command ``consumer``."""
+"""Run the ``consumer`` command as ``python -m consumer``."""
 
 from consumer.cli import main
 

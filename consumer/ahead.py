@@ -1,4 +1,4 @@
-"""Reads what is next while a batch is in work: the two servers then work at once, and we while they do."""
+"""Prefetch deliveries during processing, so that Redis, PostgreSQL and the worker run concurrently."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from outbox.transport import Delivery
 
 
 class Ahead:
-    """One read at a time, in a thread that ends with it. What it brings is pending at this process like all else that it holds."""
+    """Runs one read at a time in a short-lived thread. Prefetched deliveries are pending for this process."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
@@ -18,12 +18,12 @@ class Ahead:
         self._error: Exception | None = None
 
     def begin(self, read: Callable[[], Sequence[Delivery]]) -> None:
-        """Begin to read, unless what was read before has not been taken."""
+        """Start a read, unless the previous result has not been taken."""
         if self._thread is None:
             thread = threading.Thread(target=self._run, args=[read], name="read-ahead", daemon=True)
-            with suppress(RuntimeError):  # no more threads now: then it is read when it is wanted
+            with suppress(RuntimeError):  # no thread available: the worker reads on demand
                 thread.start()
-                self._thread = thread  # only now can another thread wait for it
+                self._thread = thread  # only a started thread can be joined
 
     def _run(self, read: Callable[[], Sequence[Delivery]]) -> None:
         try:
@@ -33,20 +33,20 @@ class Ahead:
 
     @property
     def held(self) -> Sequence[Delivery]:
-        """What it has brought by now."""
+        """The deliveries prefetched so far."""
         return self._found
 
     def wait(self) -> Sequence[Delivery]:
-        """What it brings, if anything; whoever takes it meets the error."""
+        """Wait for the read and return its deliveries. Only `take` raises a read error."""
         if thread := self._thread:  # another thread may take it meanwhile
             thread.join()
         return self._found
 
     def take(self) -> list[Delivery]:
-        """What it brings, which is the caller's from now on.
+        """Wait for the read and transfer its deliveries to the caller.
 
         Raises:
-            TransportError: it could not be read.
+            TransportError: The read failed.
         """
         found, error = list(self.wait()), self._error
         self._thread, self._found, self._error = None, (), None

@@ -1,8 +1,8 @@
-"""The claims of a process: renew what it holds, hand back what it does not start, take over what others left pending.
+"""Renew a process's claims, release unstarted deliveries, and reclaim those that other processes left pending.
 
-A claim ends when it is not renewed for ``CONSUMER_CLAIM_SECONDS``, by Redis' clock alone. It is a courtesy, no lock: that an
-event is applied once is the ledger's doing, so that a process which lost its claims (frozen, cut off from Redis) may finish
-what it is at, and nothing comes of it that another has done.
+A claim expires when it is not renewed for ``CONSUMER_CLAIM_SECONDS``, by the Redis clock. Claims are advisory: the
+ledger guarantees that an event is applied once, so a process that lost its claims (frozen, or disconnected from Redis)
+can safely finish its work.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from outbox.transport import Delivery, Transport
 
 _log = logging.getLogger(__name__)
 
-#: Claims are renewed so many times before they would end.
+#: Renewals per claim period.
 _RENEWALS = 3
-#: Pause before the next try where Redis failed.
+#: Retry delay after a Redis failure.
 _AGAIN_SECONDS = 1.0
 
 
 class Claims:
-    """Renews what this process holds while its own thread is busy with a handler; and hands back.
+    """Renews claims while the worker runs handlers, and releases them.
 
-    Renewing is done by a thread that is there only while something is held. It needs the interpreter for a moment: Python code
-    that computes gives it, an extension in C that holds the GIL for long does not, so that its claims end, too.
+    The renewal thread exists only while deliveries are held. It needs the GIL, so a C extension that holds the GIL for
+    too long causes the claims to expire.
 
     Args:
-        held: what is to be renewed now; called by the thread.
+        held: Returns the deliveries to renew. Called from the renewal thread.
     """
 
     def __init__(
@@ -45,28 +45,28 @@ class Claims:
         self._every_seconds = claim_seconds / _RENEWALS
         self._thread: threading.Thread | None = None
         self._starting = threading.Lock()
-        self._asking = threading.Lock()  # nothing is renewed that has just been handed back
+        self._asking = threading.Lock()  # prevents renewing a delivery that was just released
         self._ended = threading.Event()
         self._lost: set[tuple[str, str]] = set()
 
     def keep(self) -> None:
-        """See that what is held from now on is renewed, for as long as something is."""
+        """Renew claims until no deliveries are held."""
         with self._starting:
-            if self._thread is None or not self._thread.is_alive():  # not: in a child of a fork
+            if self._thread is None or not self._thread.is_alive():  # threads do not survive a fork
                 self._thread = threading.Thread(target=self._renew_all, name="renew-claims", daemon=True)
                 self._thread.start()
 
     def hand_back(self, deliveries: Sequence[Delivery]) -> None:
-        """Let others have these at once; `held` must not return them any more, unless the claims are closed.
+        """Release deliveries immediately. `held` must no longer return them, unless `close` was called.
 
         Raises:
-            TransportError: Redis failed; others take them over later.
+            TransportError: Redis failed; other workers reclaim them later.
         """
         with self._asking:
             self._transport.hand_back(self._group, self._process_name, deliveries)
 
     def close(self) -> None:
-        """Renew nothing any more."""
+        """Stop renewing claims."""
         self._ended.set()
 
     def _renew_all(self) -> None:
@@ -94,7 +94,7 @@ class Claims:
                 return
             asked = self._held()
             ours = {_name(d) for d in self._transport.renew(self._group, self._process_name, asked)}
-        # What is not held any more was acknowledged meanwhile.
+        # Deliveries that are no longer held were acknowledged during the renewal.
         lost = {_name(d) for d in asked} & {_name(d) for d in self._held()} - ours
         new, self._lost = lost - self._lost, lost
         if new:
@@ -112,7 +112,7 @@ def _name(delivery: Delivery) -> tuple[str, str]:
 
 @dataclass(slots=True)
 class Recovery:
-    """Goes through the pending deliveries of a group in pages, a page of each stream at a time."""
+    """Scans a group's pending deliveries, one page per stream at a time."""
 
     transport: Transport
     group: str
@@ -121,7 +121,10 @@ class Recovery:
     _cursors: dict[str, str | None] = field(default_factory=dict)
 
     def claim(self, streams: Sequence[str], count: int) -> tuple[list[Delivery], int, bool]:
-        """Up to `count` deliveries of each stream, how many had been deleted while pending, and whether more may be due.
+        """Reclaim up to `count` deliveries per stream.
+
+        Returns:
+            The deliveries, the number of entries deleted while pending, and whether more may be due.
 
         Raises:
             TransportError: Redis failed.
@@ -135,7 +138,7 @@ class Recovery:
                     self.group, self.process_name, stream, self.idle_seconds, count, self._cursors.get(stream)
                 )
             except (GroupLost, StreamUnusable):
-                continue  # the next read meets it too; what others have is not given up for it
+                continue  # keep the other streams' deliveries; the next read handles the error
             self._cursors[stream] = claim.cursor
             more = more or claim.cursor is not None
             found += claim.deliveries

@@ -1,4 +1,4 @@
-"""The command ``consumer``. Addresses come from the environment only, so that no password shows in a process list."""
+"""The ``consumer`` command. Connection URLs come only from the environment, to keep passwords out of process lists."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ from outbox.words import lasting
 
 app = typer.Typer(
     name="consumer",
-    help="Idempotent consumer: every event takes effect exactly once.\n\n"
-    "DATABASE_URL and REDIS_URL say where PostgreSQL and Redis (or Valkey) are. Every setting is an environment "
-    "variable CONSUMER_…, explained in the modules consumer.settings and outbox.settings.",
+    help="Idempotent consumer: every event takes effect exactly once.\n\nSet DATABASE_URL for PostgreSQL and"
+    " REDIS_URL for Redis (or Valkey). Other settings are CONSUMER_… environment variables; see "
+    "docs/reference/settings.md.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
 )
@@ -85,9 +85,9 @@ app.add_typer(jobs_cli.app)
 app.command()(dead_cli.waiting)
 app.command()(dead_cli.status)
 
-#: A consumer that was seen within this time is not gone.
+#: A consumer seen within this period cannot be deregistered.
 _GONE_SECONDS = 3600.0
-#: What can be taken from today and still is a date.
+#: Keeps date subtraction within the range of datetime.
 _LONGEST_DAYS = 365_000
 
 Target = Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The Consumer, e.g. myapp.handlers:wallet.")]
@@ -104,7 +104,7 @@ def migrate(
     sql: Annotated[bool, typer.Option("--sql", help="Print the statements for a DBA instead of running them.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Make the consumer's tables, or bring them to this version. Safe to run at any time, by any number of processes.
+    """Create or upgrade the consumer's tables. Safe to run at any time, including concurrently.
 
     Example: consumer migrate
     """
@@ -114,7 +114,7 @@ def migrate(
 
 @app.command()
 def roles(schema: Schema = None, prefix: Prefix = "outbox") -> None:
-    """Print the statements that make roles with few rights: consumer, operator, monitor. For psql, by a superuser.
+    """Print SQL that creates least-privilege consumer, operator and monitor roles. Run it in psql as a superuser.
 
     Example: consumer roles | psql app
     """
@@ -129,20 +129,20 @@ def run(
     log_level: LogLevel = "info",
     log_format: Annotated[
         LogFormat,
-        typer.Option("--log-format", envvar="CONSUMER_LOG_FORMAT", help="A line of the log: text, or a JSON object."),
+        typer.Option("--log-format", envvar="CONSUMER_LOG_FORMAT", help="Log line format: text or JSON."),
     ] = LogFormat.TEXT,
     processes: Annotated[
         int | None,
-        typer.Option(help="Processes, watched over by a parent; default: CONSUMER_PROCESSES, else 1, unwatched."),
+        typer.Option(help="Number of processes, supervised if more than one; default: CONSUMER_PROCESSES, else 1."),
     ] = None,
-    threads: Annotated[int | None, typer.Option(help="Threads of each; default: CONSUMER_THREADS, else 1.")] = None,
+    threads: Annotated[int | None, typer.Option(help="Threads per process; default: CONSUMER_THREADS, else 1.")] = None,
 ) -> None:
-    """Consume until SIGTERM or Ctrl-C; run as many as you like, on as many machines.
+    """Consume until SIGTERM or Ctrl-C. Any number of instances can run, on any number of machines.
 
-    What runs at SIGTERM may finish within CONSUMER_DRAIN_SECONDS; a second signal ends it at once.
+    After SIGTERM, running handlers have CONSUMER_DRAIN_SECONDS to finish; a second signal exits immediately.
 
-    Exit code 70: a handler went on after its timeout_seconds. 75: what ran at SIGTERM did not finish, and was handed back.
-    78: with --strict, something dangerous was found.
+    Exit code 70: a handler could not be interrupted after its timeout_seconds. 75: the drain timed out and unfinished
+    deliveries were released. 78: with --strict, a startup check failed.
 
     Example: consumer run myapp.handlers:wallet --processes 4
     """
@@ -189,11 +189,11 @@ def doctor(
     everything: Everything = False,
     transaction_seconds: TransactionSeconds = TRANSACTION_SECONDS,
 ) -> None:
-    """Look at the servers, the tables and the settings, and say what is wrong and what to do. Changes nothing.
+    """Check the servers, tables and settings, and report problems with their remedies. Changes nothing.
 
     Exit code 0: no errors; 1: errors; 3: with --strict, warnings.
 
-    Example: before a deployment goes on: consumer doctor myapp.handlers:wallet --strict
+    Example: as a deployment check: consumer doctor myapp.handlers:wallet --strict
     """
     limits = Limits(transaction_seconds=transaction_seconds)
     findings = examine(_loaded(target), _settings(schema), limits)
@@ -204,24 +204,22 @@ def doctor(
 def reconcile(
     target: Target,
     days: Annotated[
-        float, typer.Option(min=0.001, max=_LONGEST_DAYS, help="Compare what was recorded in the last so many days.")
+        float, typer.Option(min=0.001, max=_LONGEST_DAYS, help="Compare events recorded within this many days.")
     ] = 7,
     grace: Annotated[
-        float, typer.Option(min=0, max=_LONGEST_DAYS * 86_400, help="Seconds that an event may be on its way.")
+        float, typer.Option(min=0, max=_LONGEST_DAYS * 86_400, help="Seconds before an event counts as missing.")
     ] = 300,
-    repair: Annotated[
-        bool, typer.Option("--repair", help="Have the missing ones published again, for us alone.")
-    ] = False,
+    repair: Annotated[bool, typer.Option("--repair", help="Republish missing events to this consumer only.")] = False,
     rate: Rate = EVENTS_PER_SECOND,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with all ids, however many.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including every ID.")] = False,
     outbox_schema: Annotated[str | None, typer.Option(help="Default: OUTBOX_SCHEMA, else public.")] = None,
     schema: Schema = None,
 ) -> None:
     """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
 
-    A repair that ends before its time is run again: what has come meanwhile is no longer missing. It waits like a replay.
+    If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
 
-    Exit code 0: nothing is missing and nothing extra; 3: something is (or was, before the repair).
+    Exit code 0: no missing or extra events; 3: some were found, even if repaired.
 
     Example: consumer reconcile myapp.handlers:wallet --days 1 --repair
     """
@@ -272,17 +270,18 @@ def forget(
         str,
         typer.Argument(
             metavar="NAME",
-            help="The consumer's name, as `consumer doctor` says it.",
+            help="The consumer's name, as shown by `consumer doctor`.",
             autocompletion=completion.consumers,
         ),
     ],
     schema: Schema = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Keep the ledger no longer for a consumer that is gone for good (see ledger-keeps of `consumer doctor`).
+    """Deregister a decommissioned consumer so that it no longer blocks ledger cleanup.
 
-    Its dead letters and waiting events stay, and what others need. First `outbox drop-group`, so that the outbox keeps nothing for it either.
+    See ledger-keeps in `consumer doctor`. Its dead letters and waiting events remain, as do rows that other consumers
+    need. Run `outbox drop-group` first, so that it does not block outbox cleanup either.
 
     Example: consumer forget reports
     """
@@ -328,7 +327,7 @@ def _lines(report: Report, name: str) -> Iterator[str]:
 
 
 def _json(report: Report) -> Iterator[str]:
-    """The report as one JSON object, a line an id: there may be more than memory holds."""
+    """Stream the report as a JSON object with one ID per line, because the IDs may not fit in memory."""
     kinds = {"missing": report.missing, "late": report.late, "extra": report.extra}
     counts = {"compared": report.compared, "dead": report.dead, "waiting": report.waiting, "older": report.older} | {
         f"{kind}_count": len(kinds[kind]) for kind in kinds
@@ -343,7 +342,7 @@ def _json(report: Report) -> Iterator[str]:
 
 
 def _loaded(target: str) -> Consumer:
-    """`load`; what its module raises is shown from the module on, without the command's own lines."""
+    """Call `load`. If the module raises, print the traceback without the command's own frames."""
     try:
         return load(target)
     except OutboxError:
@@ -356,7 +355,7 @@ def _loaded(target: str) -> Consumer:
 
 
 def _from_the_module_on(frames: TracebackType | None) -> TracebackType | None:
-    """The frames after our own and the import system's; None where the module was not even compiled."""
+    """Skip the frames of this module and importlib. Return None if the target module failed to compile."""
     while frames is not None:
         name = frames.tb_frame.f_code.co_filename
         if name not in (__file__, importlib.__file__) and not name.startswith("<frozen importlib"):
@@ -366,7 +365,7 @@ def _from_the_module_on(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _consumer_in(file: str) -> str:
-    """What the first Consumer is called there, as far as can be told without running it."""
+    """Guess the variable name of a file's first Consumer without importing it."""
     with suppress(OSError, UnicodeDecodeError):
         if found := re.search(r"^(\w+)\b[^=\n]*=\s*Consumer\(", Path(file).read_text(), re.MULTILINE):
             return found[1]
@@ -374,10 +373,10 @@ def _consumer_in(file: str) -> str:
 
 
 def load(target: str) -> Consumer:
-    """The Consumer that ``module:name`` names, found from the current directory on.
+    """Import the Consumer named by ``module:name``, with the current directory on the import path.
 
     Raises:
-        SettingsError: there is none; says why.
+        SettingsError: The Consumer was not found.
     """
     module_name, colon, name = target.partition(":")
     if module_name.endswith(".py") or "/" in module_name:
@@ -391,7 +390,7 @@ def load(target: str) -> Consumer:
     if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django"):
         import django
 
-        django.setup()  # its models can be imported only then
+        django.setup()  # required before importing models
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
@@ -400,7 +399,7 @@ def load(target: str) -> Consumer:
         raise
     found = getattr(module, name, None)
     if not isinstance(found, Consumer):
-        # With the file: a module of the user's may be hidden by an installed one of the same name, as by our own.
+        # Include the path: an installed module, such as this package, may shadow the user's.
         raise SettingsError(
             f"{module_name} ({getattr(module, '__file__', None)}) has no Consumer {name!r}"
             + (f", it is a {type(found).__name__}" if found is not None else "")

@@ -1,4 +1,4 @@
-"""Several workers in the threads of one process. They share nothing but the Consumer: each has connections of its own."""
+"""A pool of worker threads. The workers share only the Consumer; each has its own connections."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from outbox.telemetry import Observer
 
 
 class Crew:
-    """Runs a worker for each note; of all of them what `Worker` is of one.
+    """Runs one worker per note, with the lifecycle methods of `Worker`.
 
-    Only the first runs events that may have ended their process, so that none has its end counted for another's.
+    Only the first worker runs suspected poison messages, so that one's crash is not counted against another.
 
     Args:
-        notes: where they say what they are at.
-        wills: of those before them.
+        notes: The state of each worker.
+        wills: Crash records of previous workers.
 
     Attributes:
-        pulses: how each gets on, for `outbox.health`.
+        pulses: Worker heartbeats, for `outbox.health`.
 
     Raises:
-        SettingsError: an address cannot be used.
+        SettingsError: A connection URL is invalid.
     """
 
     def __init__(
@@ -58,11 +58,10 @@ class Crew:
         ]
 
     def run(self) -> None:
-        """Consume until `stop` is called. An error of one stops the others.
+        """Consume until `stop` is called. An error in one worker stops the others.
 
         Raises:
-            Exception: what the first of them that ended by itself has raised, see `Worker.run`; the others had
-                CONSUMER_DRAIN_SECONDS to end.
+            Exception: The first error from `Worker.run`, after the others had CONSUMER_DRAIN_SECONDS to stop.
         """
         if len(self._workers) == 1:
             self._workers[0].run()
@@ -105,10 +104,10 @@ class Crew:
         self._each(lambda worker: worker.abandon())
 
     def _each(self, work: Callable[[Worker], None]) -> None:
-        """Have it done for all workers at once: time is short, and one whose server hangs or fails must keep nobody from it.
+        """Call `work` for all workers concurrently, so that a hung or failed server call does not delay the rest.
 
         Raises:
-            Exception: the first of what they raised, after all have ended.
+            Exception: The first error, after all calls have finished.
         """
         errors: list[Exception] = []
 

@@ -1,7 +1,7 @@
-"""The commands ``consumer dead …``, ``consumer waiting`` and ``consumer status``: what operators need when handlers fail.
+"""The ``consumer dead``, ``consumer waiting`` and ``consumer status`` commands.
 
-They know a consumer by its name, for an operator's shell may not have its handlers. Nobody's text reaches the terminal raw, and
-no payload does unasked.
+They identify a consumer by name, because operators may be unable to import its handlers. Untrusted text is escaped, and
+payloads are printed only on request.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from outbox.words import lasting, plain
 
 app = typer.Typer(
     name="dead",
-    help="Dead letters: what a consumer has put aside, for a person to look into.\n\n"
-    "requeue and discard want to know which (--id, --reason, …, or --all), and ask; --yes is for scripts.",
+    help="Inspect, requeue and discard dead letters.\n\nrequeue and discard require a filter (--id, "
+    "--reason, …) or --all, and prompt for confirmation unless --yes is given.",
     no_args_is_help=True,
     add_completion=False,
 )
@@ -53,7 +53,7 @@ AnyName = Annotated[
     str | None, typer.Argument(metavar="[NAME]", help="The consumer's name.", autocompletion=completion.consumers)
 ]
 Ids = Annotated[list[str] | None, typer.Option("--id", help="Only this number or event id (may be repeated).")]
-#: Why events are put aside, or wait.
+#: Reasons for dead letters and waiting events.
 REASONS = (
     "attempts", "connection_lost", "failed", "gap", "no_handler", "no_key", "no_version", "payload", "process_died", "rejected",
     "too_large", "undecodable",
@@ -61,7 +61,7 @@ REASONS = (
 Reason = Annotated[
     str | None,
     typer.Option(
-        help="Only those of this reason, as `consumer status` names it, e.g. attempts.",
+        help="Only this reason, as shown by `consumer status`, e.g. attempts.",
         autocompletion=lambda incomplete: [reason for reason in REASONS if reason.startswith(incomplete)],
     ),
 ]
@@ -70,16 +70,16 @@ Topic = Annotated[str | None, typer.Option(help="Only events of this topic.")]
 Key = Annotated[str | None, typer.Option(help="Only events of this key.")]
 Since = Annotated[
     str | None,
-    typer.Option(help="Put aside (or failed last) at or after: 2026-01-31T12:00:00+03:00, or 2h for 2 h ago."),
+    typer.Option(help="Dead-lettered or last failed at or after: 2026-01-31T12:00:00+03:00, or 2h for 2 hours ago."),
 ]
-Until = Annotated[str | None, typer.Option(help="Put aside (or failed last) before.")]
-Limit = Annotated[int | None, typer.Option(min=1, help="The first so many, by number.")]
+Until = Annotated[str | None, typer.Option(help="Dead-lettered or last failed before this time.")]
+Limit = Annotated[int | None, typer.Option(min=1, help="Maximum rows, lowest number first.")]
 ShownLimit = Annotated[
-    int | None, typer.Option(min=1, help="The first so many, by number; default: 100, with --json all.")
+    int | None, typer.Option(min=1, help="Maximum rows, lowest number first; default: 100, with --json all.")
 ]
-All = Annotated[bool, typer.Option("--all", help="Really all of them, where nothing else says which.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would be done.")]
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
+All = Annotated[bool, typer.Option("--all", help="Select all dead letters; required if no filter is given.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would be done without doing it.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 
 _SHOWN = 100
 _AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
@@ -91,9 +91,9 @@ def list_letters(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: ShownLimit = None, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
-    """Say which dead letters there are, oldest number first. Shows no payloads. Changes nothing.
+    """List dead letters by number, without payloads. Changes nothing.
 
-    Example: those of the last two hours: consumer dead list wallet --since 2h
+    Example: the last two hours: consumer dead list wallet --since 2h
     """
     with _opened(name, schema) as (connection, operations):
         selection = selection_of(connection, operations, id, reason, type, topic, key, since, until, limit)
@@ -103,12 +103,12 @@ def list_letters(
 @app.command()
 def show(
     name: Name,
-    id: Annotated[list[str], typer.Argument(metavar="ID...", help="Number of a letter, or event id.")],
-    payload: Annotated[bool, typer.Option("--payload", help="Print what is in the fields, too.")] = False,
+    id: Annotated[list[str], typer.Argument(metavar="ID...", help="Dead letter number or event ID.")],
+    payload: Annotated[bool, typer.Option("--payload", help="Include field values.")] = False,
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Tell all about dead letters; what is in their fields only with --payload. Changes nothing.
+    """Show details of dead letters. Field values require --payload. Changes nothing.
 
     Example: consumer dead show wallet 17 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --payload
     """
@@ -134,18 +134,18 @@ def requeue(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: Limit = None, all: All = False,
     past_gap: Annotated[
-        bool, typer.Option("--past-gap", help="Let the first of each key go ahead although versions before it are missing.")
+        bool, typer.Option("--past-gap", help="Apply each key's first event even if earlier versions are missing.")
     ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
-    """Have dead letters tried again: at once, in order of their numbers, with all attempts, and with their event ids.
+    """Retry dead letters immediately, in number order, with their original event IDs and attempts reset.
 
-    Safe to interrupt, and to run again or twice at a time. What was applied after all is not applied again, and stays.
+    Safe to interrupt, repeat or run concurrently. Dead letters whose events have since been applied are left in place.
 
-    Exit code 0: done, if there was anything to do; 1: it did not get to the end, or none of those ids is there; 3: some
-    stay, and it says why.
+    Exit code 0: done, or nothing to do; 1: incomplete, or none of the IDs exists; 3: some were skipped, for the reasons
+    printed.
 
-    Example: after a handler was repaired: consumer dead requeue wallet --type payment.received --dry-run
+    Example: after fixing a handler: consumer dead requeue wallet --type payment.received --dry-run
     """
     with _opened(name, schema) as (connection, operations):
         selection = selection_of(connection, operations, id, reason, type, topic, key, since, until, limit, all)
@@ -164,14 +164,14 @@ def discard(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: Limit = None, all: All = False,
     forget: Annotated[
-        bool, typer.Option("--forget", help="Let their events be applied should they come again, as by outbox replay.")
+        bool, typer.Option("--forget", help="Allow the events to be applied if redelivered, e.g. by outbox replay.")
     ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
-    """Throw dead letters away. Their events are never applied, also if they come again (but see --forget).
+    """Delete dead letters. Without --forget, their events are not applied even if redelivered.
 
-    Exit code 0: done, if there was anything to do; 1: it did not get to the end, or none of those ids is there; 3: some
-    stay, and it says why.
+    Exit code 0: done, or nothing to do; 1: incomplete, or none of the IDs exists; 3: some were skipped, for the reasons
+    printed.
 
     Example: consumer dead discard wallet --id 17
     """
@@ -202,7 +202,7 @@ def export(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: Limit = None,
     output: Annotated[
-        str | None, typer.Option("--output", help="A new file, for its owner alone; default: standard output.")
+        str | None, typer.Option("--output", help="File to create, with mode 0600; default: standard output.")
     ] = None,
     schema: Schema = None,
 ) -> None:  # fmt: skip
@@ -225,7 +225,7 @@ def waiting(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: ShownLimit = None, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
-    """Say which events wait for another try, for a handler, or for versions before theirs. Changes nothing.
+    """List events waiting for a retry, a handler or an earlier version. Changes nothing.
 
     Example: consumer waiting wallet --type payment.received
     """
@@ -235,14 +235,14 @@ def waiting(
 
 
 def status(name: AnyName = None, as_json: Json = False, schema: Schema = None) -> None:
-    """Sum up what a consumer has not applied: waiting events and dead letters, by reason. Changes nothing.
+    """Summarize a consumer's waiting events and dead letters by reason. Changes nothing.
 
-    Without a name it says which consumers there are.
+    Without a name, list the consumers.
 
-    Also says whether so many are dead that it is paused: give it CONSUMER_DEAD_LETTER_LIMIT and
-    CONSUMER_DEAD_LETTER_WINDOW_SECONDS as the consumer has them.
+    Also reports whether the dead letter limit has paused the consumer. For that, set CONSUMER_DEAD_LETTER_LIMIT and
+    CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
 
-    What it has not read or acknowledged yet, and how far behind it is, `outbox status` shows.
+    For lag and unread or unacknowledged events, use `outbox status`.
 
     Example: consumer status wallet
     """
@@ -295,7 +295,7 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
         typer.echo("no consumer has been seen in this schema yet", err=True)
 
 
-# --- what they share -----------------------------------------------------------------------------------------------------
+# --- shared by the commands -------------------------------------------------------------------------------------------
 
 
 @contextmanager
@@ -314,10 +314,10 @@ def selection_of(
     type: str | None = None, topic: str | None = None, key: str | None = None, since: str | None = None,
     until: str | None = None, limit: int | None = None, all_of_them: bool = True,
 ) -> Selection:  # fmt: skip
-    """What the options say.
+    """Build a Selection from command-line options.
 
     Raises:
-        SettingsError: they cannot be read, or say nothing where that is dangerous.
+        SettingsError: An option is invalid, or a required filter is missing.
     """
     if not all_of_them and all(option is None for option in (ids, reason, type, topic, key, since, until, limit)):
         raise WrongCommandLine("say which (--id, --reason, --type, …), or --all")
@@ -357,7 +357,7 @@ def _say_unknown(
     selection: Selection | None = None,
     what: str = "dead letter",
 ) -> None:
-    """Say that nothing was found, and where a word may be misspelled: the consumer's name, or what selects."""
+    """Explain an empty result: an unknown consumer, no match for the filter, or no rows."""
     if found:
         return
     if operations.consumer not in (known := operations.known(connection)):
@@ -377,7 +377,7 @@ def _print(
     what: str,
     as_json: bool,
 ) -> None:
-    """List what is found, as it comes."""
+    """Stream the matching rows to standard output."""
     with connection.transaction():
         if as_json:
             print_list(record(one) for one in rows(connection, selection))
@@ -392,10 +392,10 @@ def _print(
 
 
 def print_list(records: Iterable[dict[str, Any]]) -> bool:
-    """A JSON list, an element a line; returns whether there was one."""
+    """Print a JSON list, one element per line. Return whether it had any elements."""
     opening = "["
     for one in records:
-        sys.stdout.write(f"{opening}\n{json.dumps(one)}")  # there may be a million: no flush for each
+        sys.stdout.write(f"{opening}\n{json.dumps(one)}")  # avoids a flush per row
         opening = ","
     typer.echo("[]" if opening == "[" else "\n]")
     return opening == ","
@@ -416,7 +416,7 @@ def _survey(
 
 
 def run_steps(steps: Iterable[Progress], stopping: Stop, chosen: Chosen, what: str, as_json: bool) -> None:
-    """Take the steps, and say what came of it."""
+    """Run the steps and print a summary."""
     stop_on_signals(stopping.set)
     progress = Progress()
     try:
@@ -445,7 +445,7 @@ def _sum_up(progress: Progress, chosen: Chosen, what: str, as_json: bool) -> Non
 
 @contextmanager
 def _written(output: str | None) -> Iterator[IO[str]]:
-    """The file, which is gone again if it cannot be written to its end; or standard output."""
+    """Yield standard output, or a new file that is deleted if writing fails."""
     if output is None:
         yield typer.get_text_stream("stdout")
         return

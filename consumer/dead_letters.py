@@ -1,10 +1,10 @@
-"""Dead letters in the hands of operators: have them tried again, or throw them away.
+"""Requeue and discard dead letters.
 
-Both go page by page, each page one short transaction: they may end at any point, and are run again for the rest. Which
-letters it is about is settled at the beginning, so that what dies again meanwhile is not tried for ever.
+Both use one short transaction per page, so they can be interrupted and run again. The selection is fixed at the start,
+so that events that fail again are not requeued endlessly.
 
-Nothing here gives an event a second effect: the ledger decides. A letter whose event was applied after all, or waits already,
-stays where it is, and so does one that another transaction works with; all are counted.
+The ledger prevents duplicate effects. Requeue skips and counts a dead letter if its event is already applied or
+waiting, or if another transaction has locked it.
 """
 
 from __future__ import annotations
@@ -21,35 +21,35 @@ import psycopg
 from consumer.ledger import Connection, Operations, Selection
 from outbox.retry import Stop
 
-#: Letters in one transaction.
+#: Dead letters per transaction.
 _PAGE = 200
-#: Longest wait for a consumer that is just about to process an event of which the ledger has forgotten that it died.
+#: Lock timeout, for when a consumer is processing a dead event whose ledger row was purged.
 _PATIENCE_SECONDS = 2.0
-#: Kinds that are told one by one, and letters by number.
+#: Maximum (reason, type) pairs and example numbers to report.
 _KINDS, _EXAMPLES = 20, 20
 
 
 class Kept(enum.StrEnum):
-    """Why a letter stays."""
+    """The reason a dead letter was skipped."""
 
-    CUT = "cut"  # only the beginning of it was kept
+    CUT = "cut"  # stored truncated
     DONE = "done"  # its event was applied, or a newer one was
-    WAITING = "waiting"  # its event waits for another try already
+    WAITING = "waiting"  # its event is already scheduled for retry
     BUSY = "busy"  # another transaction holds its ledger row
-    GONE = "gone"  # somebody else has requeued, discarded or deleted it, or is at it
+    GONE = "gone"  # requeued, deleted or locked by another transaction
 
 
-#: By number of a letter: why it stays, None: it does not.
+#: Skip reason by dead letter number; None if not skipped.
 _Ends = dict[int, Kept | None]
 
 
 @dataclass(slots=True)
 class Chosen:
-    """What a command is about.
+    """The dead letters selected for a command.
 
     Attributes:
-        kinds: reason, type and number, the most frequent first; at most 20 of them.
-        held_back: events that wait for versions before theirs, and are later ones of these letters' keys.
+        kinds: Up to 20 (reason, type, count) tuples, most frequent first.
+        held_back: Number of later events of the same keys that are parked on a version gap.
     """
 
     kinds: list[tuple[str, str | None, int]]
@@ -61,7 +61,7 @@ class Chosen:
         return len(self._numbers)
 
     def pages(self) -> Iterator[tuple[list[int], list[int]]]:
-        """Numbers, and those of them that are the first of their keys."""
+        """Yield each page's numbers, and the subset that are first for their key."""
         for start in range(0, len(self._numbers), _PAGE):
             numbers = self._numbers[start : start + _PAGE].tolist()
             first = self._first[start : start + _PAGE]
@@ -70,13 +70,13 @@ class Chosen:
 
 @dataclass(slots=True)
 class Progress:
-    """How far a command is.
+    """A command's progress.
 
     Attributes:
-        seen: letters looked at.
-        done: of them, requeued or discarded (or that would be, in a dry run).
-        kept: the others, by why they stay.
-        examples: the numbers of the first of each of these.
+        seen: Dead letters examined.
+        done: Dead letters requeued or discarded; in a dry run, those that would be.
+        kept: Skipped dead letters, counted by reason.
+        examples: The first dead letter numbers for each skip reason.
     """
 
     seen: int = 0
@@ -97,11 +97,11 @@ class Progress:
 
 
 def choose(connection: Connection, operations: Operations, selection: Selection, *, by_version: bool = False) -> Chosen:
-    """Settle what a command is about.
+    """Resolve a selection to a fixed list of dead letters.
 
     Args:
-        connection: in autocommit mode.
-        by_version: those of a key in order of their versions, so that the first can go past the gap before it.
+        connection: In autocommit mode.
+        by_version: Sort each key by version, so that its first event can skip a gap.
     """
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
@@ -122,21 +122,21 @@ def requeue(
     dry_run: bool = False,
     stopping: Stop | None = None,
 ) -> Iterator[Progress]:
-    """Have letters tried again, with all attempts, due now; yields after each page. Stop iterating to stop.
+    """Schedule dead letters for immediate retry with attempts reset. Runs lazily, yielding after each page.
 
     Args:
-        connection: in autocommit mode.
-        past_gap: the first letter of each key (see `choose`) does not wait for versions before it that are missing.
-        dry_run: change nothing, only count.
-        stopping: ends it between two pages.
+        connection: In autocommit mode.
+        past_gap: Each key's first event (see `choose`) does not wait for missing versions.
+        dry_run: Count without changing anything.
+        stopping: Checked between pages.
 
     Raises:
-        psycopg.Error: PostgreSQL cannot be reached; go on by choosing anew.
+        psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
     def step(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
         ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
-        wanted: dict[uuid.UUID | int, int] = {}  # by event id, or by number of what is no event
+        wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
         for number, event_id, cut in operations.hold(connection, numbers, lock=not dry_run):
             twice = event_id is not None and event_id in wanted
             ends[number] = Kept.CUT if cut else Kept.WAITING if twice else None
@@ -169,16 +169,17 @@ def discard(
     forget: bool = False,
     stopping: Stop | None = None,
 ) -> Iterator[Progress]:
-    """Throw letters away; yields after each page. Stop iterating to stop. The ledger goes on knowing that their events were
-    put aside, so that they are not applied when they come again.
+    """Delete dead letters. Runs lazily, yielding after each page.
+
+    Their ledger rows remain, so redelivered events are not applied.
 
     Args:
-        connection: in autocommit mode.
-        forget: let the ledger forget it, so that an event that is published again is applied.
-        stopping: ends it between two pages.
+        connection: In autocommit mode.
+        forget: Also delete the ledger rows, so that republished events are applied.
+        stopping: Checked between pages.
 
     Raises:
-        psycopg.Error: PostgreSQL cannot be reached; go on by choosing anew.
+        psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> _Ends:
@@ -197,7 +198,7 @@ def discard(
     return _pages(connection, operations, chosen, step, stopping)
 
 
-#: What an outcome in the ledger means for a letter; None: the row is another transaction's.
+#: Skip reason by ledger outcome. None means that another transaction has locked the row.
 _REASONS = {"waiting": Kept.WAITING, None: Kept.BUSY}
 
 
@@ -208,7 +209,7 @@ def _pages(
     step: Callable[[Sequence[int], Sequence[int]], _Ends],
     stopping: Stop | None,
 ) -> Iterator[Progress]:
-    """Take the steps, each in a transaction; one that meets somebody who does not give way is taken letter by letter."""
+    """Run `step` in one transaction per page. After a lock conflict, retry the page row by row."""
 
     def transact(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
         with connection.transaction():
@@ -233,5 +234,5 @@ def _pages(
         yield progress
 
 
-#: Somebody did not end his transaction, or PostgreSQL gave up ours for another's sake.
+#: Lock conflicts with another transaction.
 _HELD = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)

@@ -1,4 +1,4 @@
-"""What is wrong, or will be, with a consumer's servers and tables; see `outbox.doctor`, which looks at the servers."""
+"""Diagnose a consumer's servers and tables. The server checks are in `outbox.doctor`."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ from outbox.transport import Router
 from outbox.transport.base import StreamInfo, side_stream, streams_of
 from outbox.words import lasting
 
-#: From how many on, for how long since its first failure, and how long overdue an event may wait until it is worth a warning.
+#: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
 _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
-#: The relay's default: consumers do not know what it is set to.
+#: The relay's default; consumers cannot read its configured value.
 _PAUSE_SHARE = 0.8
 
 
 def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None) -> list[Finding]:
-    """Look at everything that a consumer needs. Changes nothing, and raises nothing for a server that is down."""
+    """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding."""
     seen, limits, facts = Examination(), limits or Limits(), None
     connection = seen.ask(lambda: connect(settings, "consumer doctor"))
     if connection is not None:
@@ -127,7 +127,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
 
 
 def _put_aside(ledger: Ledger, sums: Sequence[tuple[str, str, int, float, float | None]]) -> Iterator[Finding]:
-    """What was delivered and is not applied."""
+    """Check for waiting events and dead letters."""
     schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
     counts = {what: sum(number for kind, _, number, *_ in sums if kind == what) for what in ("waiting", "dead")}
     told = {
@@ -162,7 +162,7 @@ def _put_aside(ledger: Ledger, sums: Sequence[tuple[str, str, int, float, float 
 
 
 def _paused(ledger: Ledger, settings: ConsumerSettings, lately: int) -> Finding:
-    """Whether the worker tries nothing, as it finds out itself."""
+    """Check whether the consumer is paused, using the same condition as the worker."""
     limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
     if 0 < limit <= lately:
         schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
@@ -212,10 +212,10 @@ def _streams(there: Router, consumer: Consumer, streams: Sequence[str]) -> Itera
 
 
 def _relay(there: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
-    """What the relay left beside the streams: lanes, and how long it keeps what it may publish again."""
+    """Check the lane count and retention that the relay stored in the stream metadata."""
     for topic in consumer.topics:
         ours = settings.lanes.get(topic, 1)
-        others = [] if consumer.has_queues else [topic, f"{topic}:0"]  # any other number has one of the two
+        others = [] if consumer.has_queues else [topic, f"{topic}:0"]  # every lane count uses one of these
         looked_at = dict.fromkeys([*streams_of(topic, ours), *others])
         found = [(stream, there.info(stream)) for stream in looked_at]
         theirs = next((i for stream, i in found if i.lanes is not None and stream in streams_of(topic, i.lanes)), None)
@@ -238,7 +238,7 @@ def _relay(there: Router, consumer: Consumer, settings: ConsumerSettings) -> Ite
 
 
 def _retention(topic: str, theirs: StreamInfo, days: int) -> Finding:
-    """The ledger must remember for longer than an event can come again."""
+    """Check that ledger retention covers the period in which an event can be redelivered."""
     needed = theirs.remember_seconds or 0
     stays = "a time not known yet" if theirs.stays_seconds is None else lasting(theirs.stays_seconds)
     what = (

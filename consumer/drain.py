@@ -1,8 +1,8 @@
-"""How a consumer's process ends when it is asked to: when its handler has returned, or by itself after ``CONSUMER_DRAIN_SECONDS``.
+"""Graceful shutdown, limited to ``CONSUMER_DRAIN_SECONDS``.
 
-A handler cannot be interrupted while it is in C (a statement, a request, a sleep), so another thread does it: it cuts the
-connection to PostgreSQL, which rolls the open transaction back, hands back what the process holds, and ends the process.
-Should the COMMIT have been on its way in that instant, whoever gets the events next finds them in the ledger.
+A handler cannot be interrupted in C code (a query, request or sleep). At the deadline, another thread therefore closes
+the PostgreSQL connection to roll back the open transaction, releases the deliveries and exits. The next worker finds
+committed events in the ledger, including one whose COMMIT was in flight.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ _log = logging.getLogger(__name__)
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
-#: How long the handing back may take then.
+#: Time allowed for releasing deliveries after the deadline.
 _LAST_SECONDS = 5.0
 
 
 @contextlib.contextmanager
 def draining(worker: Worker | Crew, seconds: float) -> Iterator[Callable[[], None]]:
-    """Gives what stops the worker: safe in a signal handler. The block must end within `seconds` of it, or the process does."""
+    """Yield a signal-safe stop function. The process exits unless the block finishes within `seconds` of its call."""
     asked: queue.SimpleQueue[None] = queue.SimpleQueue()
     ended, expired = threading.Event(), threading.Event()
 
     def stop() -> None:
         worker.stop()
-        asked.put(None)  # reentrant, as its documentation promises
+        asked.put(None)  # documented as reentrant
 
     def watch() -> None:
         asked.get()
         deadline = time.monotonic() + seconds
         if ended.is_set():
             return
-        # In a thread of its own: a server that hangs must not keep us from looking at the time.
+        # Use a separate thread so that a hung server cannot delay the deadline.
         early = threading.Thread(target=_handed_back, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
         early.start()
         if ended.wait(max(0.0, deadline - time.monotonic())):
@@ -66,13 +66,13 @@ def draining(worker: Worker | Crew, seconds: float) -> Iterator[Callable[[], Non
         ended.set()
         asked.put(None)
         if expired.is_set():
-            watching.join()  # it is its exit code
+            watching.join()  # that thread sets the exit code
 
 
 def _handed_back(hand_back: Callable[[], None]) -> None:
     try:
         hand_back()
-    except Exception as error:  # the process ends all the same
+    except Exception as error:  # the process must exit regardless
         _log.warning(
             "could not hand back everything, others take it over later: %s: %s", type(error).__name__, error,
             extra={"action": "not_handed_back"},

@@ -1,7 +1,7 @@
-"""Brings what several processes measure to the one that shows it.
+"""Forward measurements from worker processes to the process that serves metrics.
 
-By datagrams, on a pair of sockets made before the fork: each arrives whole or not at all, whoever else sends. Nobody waits: what finds
-no room is dropped, so that a process that reads slowly, or not at all, costs numbers and no work.
+They travel as datagrams over a socket pair created before the fork, so concurrent sends are atomic. Sending never
+blocks: if the buffer is full, the measurement is dropped, so a slow reader cannot stall the workers.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ import msgspec
 
 from outbox.telemetry import Measurement, Observer, guarded
 
-#: Longest datagram.
+#: Maximum datagram size.
 _BYTES: Final = 1 << 16
 _KINDS: Final = {kind.__name__: kind for kind in get_args(Measurement)}
 
 
 class Forwarder:
-    """Both ends; whoever makes it forks the processes that use them."""
+    """Both ends of the socket pair. Create it before forking."""
 
     def __init__(self) -> None:
         self._sending, self._receiving = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._sending.setblocking(False)
 
     def send(self, measurement: Measurement) -> None:
-        """Send it, or drop it; an observer."""
+        """Send a measurement, or drop it if it does not fit. Usable as an observer."""
         data = msgspec.msgpack.encode((type(measurement).__name__, measurement))
         if len(data) <= _BYTES:
-            with suppress(OSError):  # no room
+            with suppress(OSError):  # buffer full
                 self._sending.send(data)
 
     def receive(self, observer: Observer) -> NoReturn:
-        """Hand the observer all that comes."""
+        """Pass every received measurement to the observer."""
         observe = guarded(observer)
         while True:
             name, fields = msgspec.msgpack.decode(self._receiving.recv(_BYTES), type=tuple[str, msgspec.Raw])

@@ -1,4 +1,4 @@
-"""What a user writes: a `Consumer`, its handlers, and in which order versions may be applied."""
+"""The public API for defining a `Consumer` and its handlers."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ F = TypeVar("F", bound=Handler)
 
 
 class Order(enum.Enum):
-    """Which versions of a key a handler wants."""
+    """The order in which a handler receives the versions of a key."""
 
     #: Every event once, in any order: for deltas ("50.00 more").
     ANY = "any"
-    #: Only what is newer than the newest applied: for states ("lives in Riyadh"). Events need a key and a version.
+    #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
     LATEST = "latest"
-    #: Every version of a key, one after the other, from 1 on: for what must not be left out ("closed", after "opened").
-    #: Events need a key and a version. The versions are those of the key in its topic, over all types of it that the
-    #: consumer handles with this order. An event that comes early waits until the gap before it closes.
+    #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
+    #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An
+    #: early event is parked until the gap closes.
     NEXT = "next"
 
 
@@ -41,8 +41,8 @@ class Execute:
     statement, it writes without RETURNING, and the handler has no time-out. Its row count is not checked.
 
     Attributes:
-        statement: what the handler could execute with what it was given.
-        parameters: of the statement, if it has any.
+        statement: Any statement that the handler's session or connection accepts.
+        parameters: The statement's parameters, if any.
     """
 
     statement: Any
@@ -51,17 +51,17 @@ class Execute:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """When an event whose handler failed is tried again, by PostgreSQL's clock, and when no more.
+    """The retry policy for failed events. Delays use PostgreSQL's clock.
 
     Args:
-        attempts: how often a handler may fail with an event before it is put aside as a dead letter.
-        first_seconds: pause after the first failure. Each is twice the one before, shortened by up to a quarter, so that what
-            failed together does not come back together.
-        longest_seconds: longest pause.
-        reject_on: exceptions that are put aside at once, like `consumer.Reject`.
-        retry_on: exceptions that say nothing about the event (a service that is away): tried again without end, not counted,
-            also if they are among `reject_on`. So are deadlocks and serialization failures anyway. Connections that an
-            event loses count by themselves, up to CONSUMER_MAX_DELIVERIES, whatever is said here.
+        attempts: Failed attempts after which an event is dead-lettered.
+        first_seconds: Delay after the first failure. It doubles with each failure. Jitter shortens it by up to 25%, to
+            spread out the retries of events that failed together.
+        longest_seconds: Maximum delay.
+        reject_on: Exceptions that dead-letter the event immediately, like `consumer.Reject`.
+        retry_on: Transient exceptions, such as a service outage. They are retried indefinitely, do not count as
+            attempts, and take precedence over `reject_on`. Deadlocks and serialization failures are always transient.
+            Lost database connections always count separately, up to CONSUMER_MAX_DELIVERIES.
     """
 
     attempts: int = 8
@@ -87,21 +87,21 @@ class Retry:
                 raise SettingsError(f"Retry: {name} must be a tuple of exception classes, is {kinds!r}")
 
     def pause_seconds(self, tries: int) -> float:
-        """The pause after so many failures in a row."""
+        """Return the backoff delay after `tries` consecutive failures."""
         pause = min(self.first_seconds * 2.0 ** min(tries - 1, 60), self.longest_seconds)
         return pause * random.uniform(0.75, 1)
 
 
-#: The ledger remembers for so long at least.
+#: The minimum ledger retention.
 _DAY_SECONDS = 86_400
 
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """A handler with what was asked of it.
+    """A handler and its options.
 
     Attributes:
-        payload: the type that its annotation gives payloads.
+        payload: The payload type from its annotation.
     """
 
     function: Handler
@@ -115,31 +115,32 @@ class Registered:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def typed(self, event: Envelope) -> Envelope:
-        """The event as the handler wants it.
+        """Return the event with its payload converted to the annotated type.
 
         Raises:
-            PayloadMismatch: its payload is not of the type that the handler's annotation asks for.
+            PayloadMismatch: The payload does not match that type.
         """
         return self.payload.typed(event) if self.payload else event
 
 
 class Consumer:
-    """A named set of handlers: of events of topics (`on`), or of jobs of queues (`job`). The name is the consumer group in Redis and
-    the scope in the ledger.
+    """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`).
+
+    The name identifies the Redis consumer group and the consumer's ledger rows.
 
     Args:
-        name: letters, digits and ``._/-``, at most 100. Renaming makes a new consumer that starts from the beginning.
-        topics: the topics to read.
-        queues: or the queues to work for. A queue has one consumer.
-        retry: what becomes of events whose handler fails, where the handler has nothing else.
+        name: Up to 100 letters, digits and ``._/-``. Renaming creates a new consumer that starts from the beginning.
+        topics: The topics to read.
+        queues: The queues to read, instead of topics. A queue has one consumer.
+        retry: The default retry policy for its handlers.
         session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
             Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
 
     Attributes:
-        topics: of a consumer of queues, their topics (``queue/mail``).
+        topics: The topic names. Queues appear with their prefix (``queue/mail``).
 
     Raises:
-        SettingsError: the name, a topic or a queue is not one that can be used; there are topics and queues.
+        SettingsError: The name, a topic or a queue is invalid, or both topics and queues are given.
     """
 
     def __init__(
@@ -196,20 +197,19 @@ class Consumer:
         The handler may return its last statement as an `Execute`, which saves a round trip.
 
         An ``async def`` handler gets an AsyncSession in the same transaction. If the event is annotated with
-        ``Envelope[Payment]``, its payload is a `Payment`; events whose payload is none are put aside at once.
+        ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are dead-lettered immediately.
 
         Args:
-            type: the event type, exactly.
-            order: see `Order`.
-            raw: give the handler the psycopg connection instead of a SQLAlchemy Session.
-            retry: instead of the consumer's.
-            timeout_seconds: how long the handler may take, all in all; then it is interrupted, has failed, and is called
-                again according to `retry`. Default: as long as it likes.
+            type: The exact event type.
+            order: See `Order`.
+            raw: Pass the psycopg connection instead of a SQLAlchemy Session.
+            retry: Overrides the consumer's retry policy.
+            timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried
+                according to `retry`. Default: no limit.
 
         Raises:
-            SettingsError: the type has a handler already, or is ignored; the function cannot be called with two arguments, is
-                a generator, or is async and raw or without greenlet; its annotation cannot be used; an argument breaks its
-                rule.
+            SettingsError: The type is already handled or ignored; the function does not take two arguments, is a
+                generator, or is async with `raw` or without greenlet; or an annotation or argument is invalid.
         """
         return self._register("on", type, retry, timeout_seconds, order=order, raw=raw)
 
@@ -222,7 +222,7 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
     ) -> Callable[[F], F]:
-        """Register a handler of many events of a type at once: ``handler(events, session)``, for statements about sets.
+        """Register a batch handler for set-based statements: ``handler(events, session)``.
 
         The events share one transaction, so row locks are held for the whole batch. They are sorted by key, each key in
         stream order; with `Order.LATEST`, only the newest event of each key is passed. A batch never changes the order
@@ -230,7 +230,7 @@ class Consumer:
         retried, until the failing events are isolated. Annotate typed payloads as ``list[Envelope[Payment]]``.
 
         Raises:
-            SettingsError: as `on`; or the order is `Order.NEXT`, for which one event's failure stops those after it.
+            SettingsError: As for `on`, or the order is `Order.NEXT`, where a failure must block later events.
         """
         if order is Order.NEXT:
             raise SettingsError(f"consumer {self.name}: on_batch cannot have Order.NEXT, on can")
@@ -244,14 +244,14 @@ class Consumer:
         timeout_seconds: float | None = None,
         raw: bool = False,
     ) -> Callable[[F], F]:
-        """Register the handler of a type of jobs: ``handler(job, session)``; `on` for queues.
+        """Register the handler of a job type: ``handler(job, session)``. This is the equivalent of `on` for queues.
 
-        What it returns (whatever a payload may be, at most 64 KiB of JSON) is the job's result, for people and for
-        `outbox.jobs.state`. What it does in the session's database is done once; what it does elsewhere (sends, charges) may happen
-        again, where a process ends before its transaction does: give the other side the job's id to tell by.
+        The return value (any valid payload, up to 64 KiB of JSON) is the job's result, available to operators and
+        through `outbox.jobs.state`. Changes in the session's database take effect once. External effects, such as
+        emails or charges, may repeat if the process dies before the commit: use the job's ID as an idempotency key.
 
         Raises:
-            SettingsError: as `on`; or the consumer has topics.
+            SettingsError: As for `on`, or the consumer reads topics.
         """
         return self._register("job", type, retry, timeout_seconds, raw=raw)
 
@@ -309,11 +309,12 @@ class Consumer:
         return retry
 
     def ignore(self, *types: str) -> None:
-        """Acknowledge events of these types without doing anything. Types that are neither handled nor ignored wait for a
-        handler (CONSUMER_NO_HANDLER_SECONDS), and are then put aside.
+        """Acknowledge events of these types without processing them.
+
+        Events that are neither handled nor ignored are parked for CONSUMER_NO_HANDLER_SECONDS, then dead-lettered.
 
         Raises:
-            SettingsError: a type has a handler.
+            SettingsError: A type already has a handler.
         """
         for type in types:
             self._check_type(type)
@@ -323,7 +324,7 @@ class Consumer:
 
     @property
     def longest_timeout_seconds(self) -> float:
-        """Of its handlers that have one; 0: none has."""
+        """The longest handler timeout, or 0 if none is set."""
         return max((handler.timeout_seconds or 0.0 for handler in self._handlers.values()), default=0.0)
 
     @property
@@ -350,12 +351,12 @@ class Consumer:
 
 
 def _is_asynchronous(function: object, raw: bool) -> bool:
-    """Whether calling it makes a coroutine.
+    """Return whether calling the function creates a coroutine.
 
     Raises:
-        SettingsError: it makes a generator, whose body nobody runs; or a coroutine that cannot be given what it needs.
+        SettingsError: It is a generator, or it is async with `raw` or without greenlet.
     """
-    called = getattr(function, "__call__", None)  # noqa: B004 - an object's own, which may be async
+    called = getattr(function, "__call__", None)  # noqa: B004 - the method itself may be async
     if any(
         kind(each) for kind in (inspect.isgeneratorfunction, inspect.isasyncgenfunction) for each in (function, called)
     ):

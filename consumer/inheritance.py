@@ -1,8 +1,8 @@
-"""What becomes of the deliveries of a worker that has died: who took it with him is counted, the others go on at once.
+"""Recover a crashed worker's deliveries. The crash counts against the one that caused it; the others resume.
 
-Everything here may be done twice, by a successor and, if it dies before it has said that it is done, by the next one: what was
-said is in the ledger, and what was taken over is the dead one's no more. Whatever somebody else has finished, claimed or leased
-meanwhile is his.
+Recovery is idempotent, because it is repeated if the replacement worker dies before marking it complete: recorded
+crashes are already in the ledger, and reclaimed deliveries no longer belong to the dead worker. Deliveries that another
+worker has since finished, claimed or leased are left alone.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from outbox.transport.base import Settled
 
 _log = logging.getLogger(__name__)
 
-#: What was delivered more often than this, and nobody could say why it was not done, may have ended its process.
+#: An event with more unexplained deliveries than this is a suspected poison message.
 SUSPECT_AFTER = 2
-#: Most deliveries taken over of each stream; others come with the next look, or when they have been idle for long.
+#: Maximum deliveries recovered per stream. The rest follow in the next pass, or when their claims expire.
 _MOST = 10_000
-#: What those that have waited come to; of others nothing new is known.
+#: Outcomes that change the status of a waiting job.
 _ENDS = (Outcome.APPLIED, Outcome.IGNORED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED)
 
 
 @dataclass(slots=True)
 class Estate:
-    """What a successor goes on with.
+    """Deliveries recovered from a crashed worker.
 
     Attributes:
-        innocent: no handler was at them.
-        suspects: to be run alone, and counted as delivered when they are.
-        told: of how many it is written down now that a process died of them.
-        held: those that must be looked at again: another transaction (the dead one's own, most likely) holds their rows.
+        innocent: Deliveries that were not running at the crash.
+        suspects: Possible causes. Each runs in isolation and counts as delivered only then.
+        told: Number of deliveries that the crash was recorded against.
+        held: Number to check again because another transaction, probably the dead worker's, locks their rows.
     """
 
     innocent: list[Delivery] = field(default_factory=list)
@@ -57,15 +57,15 @@ def settle(
     streams: Sequence[str],
     estate: Estate,
 ) -> None:
-    """Take over what a worker has left.
+    """Take over a crashed worker's deliveries.
 
     Args:
-        name: the successor's in the group.
-        estate: what is taken over is added to it, also where an error ends this: it is the successor's from then on.
+        name: The replacement worker's name in the group.
+        estate: Receives the recovered deliveries. The caller owns them even if this function raises.
 
     Raises:
-        TransportError: Redis failed; to be done again.
-        DatabaseUnavailable: PostgreSQL failed; to be done again.
+        TransportError: Redis failed; retry later.
+        DatabaseUnavailable: PostgreSQL failed; retry later.
     """
     _settle_leased(will, processor, transport, estate)
     for stream in streams:
@@ -93,7 +93,7 @@ def _name(delivery: Delivery) -> tuple[str, str]:
 def _take_over(
     will: Will, left: Sequence[Delivery], inherit: Callable[[Sequence[Delivery]], list[Delivery]], estate: Estate
 ) -> None:
-    """Where nobody knows what ended the process, each may have: it counts as delivered once more, as if it were claimed."""
+    """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase."""
     innocent, suspects = [], []
     for delivery in left:
         count = delivery.count + (not will.explained)
@@ -120,7 +120,7 @@ def _settle_leased(will: Will, processor: Processor, transport: Transport, estat
 
 
 def _said(processor: Processor, delivery: Delivery, estate: Estate) -> Item | None:
-    """Have it written down that a process died of this; None: it is not."""
+    """Record a crash against a delivery. Return None if it could not be recorded."""
     item = processor.died(delivery)
     done = item.outcome not in (None, Outcome.HELD)
     estate.told += done
@@ -129,11 +129,11 @@ def _said(processor: Processor, delivery: Delivery, estate: Estate) -> Item | No
 
 
 def tell_ended(transport: Transport, items: Sequence[Item]) -> None:
-    """Say in their queues what has become of jobs that have waited in the database. If that fails, look-ups do not know it."""
+    """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
     ended: dict[str, dict[uuid.UUID, Settled]] = {}
     for item in items:
         if is_queue(item.delivery.stream) and item.outcome in _ENDS:
-            with suppress(ValueError):  # a stranger's, and no job's
+            with suppress(ValueError):  # an external client's entry, without a job ID
                 job = item.event.id if item.event else uuid.UUID(item.delivery.receipt)
                 ended.setdefault(item.delivery.stream, {})[job] = item.settled
     for stream, some in ended.items():

@@ -1,11 +1,11 @@
-"""Jobs in the hands of operators: find them, cancel one.
+"""Look up and cancel jobs.
 
-Redis knows what has not begun, what runs, and the last ones that have ended; PostgreSQL knows what waits for another try and what
-is dead, and is right where the two differ.
+Redis holds queued, running and recently finished jobs. PostgreSQL holds retries and dead letters, and is authoritative
+if the two differ.
 
-When one is cancelled the ledger decides, as it does for events: from the row on that says so nobody runs the job, whatever Redis forgets and a relay
-publishes again. Only then it is taken out of Redis; if that fails, or we end before it, a worker finds the row when the job's
-turn comes, and cancelling it again takes it out.
+Cancellation first writes a ledger row, which prevents the job from running even if Redis loses data and the relay
+republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
+cancelling again also removes it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from outbox.transport.base import JobState, queue_of
 
 _log = logging.getLogger(__name__)
 
-#: What is to be done still, in the order in which it is listed, and what is dead; then what has ended.
+#: Job statuses in listing order. Dead letters count as open.
 OPEN, FINISHED = ("running", "ready", "delayed", "waiting", "failed"), ("completed", "cancelled")
-#: Jobs that Redis is asked for at once.
+#: Jobs per Redis request.
 _PAGE = 100
-#: Longest wait for a worker that runs it just now.
+#: Maximum wait for a worker that is running the job.
 _PATIENCE_SECONDS = 2.0
 
 
@@ -44,18 +44,18 @@ class Queues(Transport, Protocol):
     """A transport that has queues."""
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        """Take a job out of its queue; what it was."""
+        """Remove a job from its queue and return its previous status."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """What came of it.
+    """The result of a cancellation.
 
     Attributes:
-        status: ``cancelled``: it is not run (any more); ``running``: a worker is at it, and it could not be; ``completed`` or
-            ``failed`` (a dead letter, to be discarded): it had ended before.
-        before: what it was until then: as the queue had it, or ``waiting`` for another try; None: Redis does not know it (it may be
-            on its way there), or does not answer.
+        status: ``cancelled`` if the job will not run; ``running`` if a worker has started it; ``completed`` or
+            ``failed`` (a dead letter, which can be discarded) if it had already finished.
+        before: The previous queue status, or ``waiting`` for a scheduled retry. None if Redis is unavailable or lacks
+            the job, which may not be published yet.
     """
 
     status: Literal["cancelled", "running", "completed", "failed"]
@@ -65,14 +65,14 @@ class Cancelled:
 def cancel(
     connection: Connection, operations: Operations, transport: Queues, queue: str, job_id: uuid.UUID
 ) -> Cancelled:
-    """See that a job is not run, if it is not too late. One that is claimed and not yet begun is not begun.
+    """Cancel a job that has not started, even if it is already claimed.
 
     Args:
-        connection: in autocommit mode.
-        operations: of the consumer whose queue it is.
+        connection: In autocommit mode.
+        operations: For the consumer that owns the queue.
 
     Raises:
-        psycopg.Error: PostgreSQL cannot be reached; nothing is known to be cancelled.
+        psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
     try:
         with connection.transaction():
@@ -81,7 +81,7 @@ def cancel(
             before, done = operations.cancel(connection, job_id)
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
         return Cancelled("running")
-    if not done and before != "cancelled":  # whoever cancelled it may have died before he told Redis
+    if not done and before != "cancelled":  # an earlier cancellation may not have reached Redis
         if before == "waiting":
             return Cancelled("running")
         return Cancelled(JOB_STATUS.get(before, "completed"))
@@ -97,13 +97,13 @@ def cancel(
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What is known of a job; nothing of one that is `Desk.all_known` only by its id.
+    """A job's state in Redis and PostgreSQL. Falsy if `Desk.all_known` found nothing for the ID.
 
     Attributes:
-        queue: where Redis or the consumer's tables have it.
-        state: in Redis.
-        outcomes: what the ledger says, by consumer.
-        waiting, dead: with the raw fields, and the consumer.
+        queue: Its queue, according to Redis or the consumer tables.
+        state: Its state in Redis.
+        outcomes: Ledger outcomes by consumer.
+        waiting, dead: Tuples of consumer, row and raw fields.
     """
 
     id: uuid.UUID
@@ -118,11 +118,12 @@ class Job:
 
 
 class Desk:
-    """Whom operators ask.
+    """Looks up queues and jobs for operators.
 
     Attributes:
-        owners: consumers of each queue that Redis or the consumers' tables know: one, but for some that are gone.
-        away: how Redis failed to answer; it is not asked again.
+        owners: Consumer names per queue, from Redis and the consumer tables. Normally one; retired consumers may also
+            appear.
+        away: The error from a failed Redis request. Once set, lookups by ID skip Redis.
     """
 
     def __init__(self, connection: Connection, schema: str, lists: ListTransport) -> None:
@@ -155,10 +156,10 @@ class Desk:
         raise SettingsError(f"there is no {what} {name!r}{hint}{_near(queue_of(name), names)}; see: outbox queues")
 
     def jobs(self, queue: str, status: str) -> Iterator[JobState | tuple[str, str, Aside]]:
-        """Jobs of that status; those of the consumers' tables with their status and consumer.
+        """Yield the jobs with a status. Jobs from PostgreSQL are (status, consumer, row) tuples.
 
         Raises:
-            TransportError: Redis is needed, and does not answer.
+            TransportError: Redis is required and unavailable.
         """
         if status in ("waiting", "failed"):
             for consumer in sorted(self.owners[queue]):
@@ -169,17 +170,17 @@ class Desk:
             return
         seen, after = set[uuid.UUID](), 0
         while page := self.lists.jobs(queue, status, _PAGE, after):
-            yield from (one for one in page if one.id not in seen)  # what was put before them moves them on
+            yield from (one for one in page if one.id not in seen)  # concurrent inserts shift the pages
             seen.update(one.id for one in page)
             after += _PAGE
 
     def all_known(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
     ) -> list[Job]:
-        """What is known of each id, once.
+        """Look up each distinct job ID.
 
         Raises:
-            SettingsError: nothing, of one of them, if not `unseen`; or it is none.
+            SettingsError: An ID is malformed, or is unknown and `unseen` is false.
         """
         found = []
         for text in dict.fromkeys(texts):
@@ -207,7 +208,7 @@ class Desk:
         dead: list[tuple[str, Aside, list[bytes]]] = []
         for consumer in consumers:
             operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
-            with self.connection.transaction():  # all of one moment
+            with self.connection.transaction():  # one snapshot
                 self.connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
                 for outcome in operations.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome
@@ -227,7 +228,7 @@ class Desk:
         return None
 
     def _near_ids(self, text: str, queues: Sequence[str]) -> str:
-        """Those of the first hundred of each status that look like it."""
+        """Suggest similar IDs from the first 100 jobs of each status."""
         ids: list[str] = []
         for queue in queues if self.away is None else ():
             for status in OPEN + FINISHED:
@@ -238,14 +239,14 @@ class Desk:
 
 @contextmanager
 def opened(settings: Settings, schema: str) -> Iterator[Desk]:
-    """A desk with connections of its own; closed at the end.
+    """Yield a `Desk` with its own connections, and close them on exit.
 
     Args:
-        schema: of the consumers' tables.
+        schema: The schema of the consumer tables.
 
     Raises:
-        SchemaError: the tables are missing or of another revision.
-        psycopg.Error: PostgreSQL cannot be reached. Where Redis does not answer, that is `Desk.away`.
+        SchemaError: The tables are missing or at another revision.
+        psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `Desk.away` instead.
     """
     lists = ListTransport.from_url(
         settings.redis_url.get_secret_value(),
@@ -267,7 +268,7 @@ def _near(name: str, names: Sequence[str]) -> str:
 
 
 def status_of(one: Job) -> str:
-    """PostgreSQL's word goes before Redis'."""
+    """Return a job's status. PostgreSQL takes precedence over Redis."""
     if one.waiting or one.dead:
         return "waiting" if one.waiting else "failed"
     ended = next(

@@ -1,4 +1,4 @@
-"""The commands ``consumer jobs …``: what operators need of single jobs. Names and ids are exact: one that is unknown changes nothing."""
+"""The ``consumer jobs`` commands. Names and IDs must match exactly; an unknown one changes nothing."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from outbox.settings import RelaySettings
 
 app = typer.Typer(
     name="jobs",
-    help="Jobs in queues: look at them, call them off, have dead ones tried again.\n\n"
-    "`outbox queues` says which queues there are, and whose they are: list and show take the queue's name, cancel and "
-    "requeue the consumer's, in whose ledger they write.",
+    help="Inspect, cancel and requeue jobs.\n\n`outbox queues` lists the queues and their consumers. list "
+    "and show take a queue name; cancel and requeue take a consumer name, because they write to its "
+    "ledger.",
     no_args_is_help=True,
     add_completion=False,
 )
@@ -34,7 +34,7 @@ app = typer.Typer(
 Queue = Annotated[
     str,
     typer.Argument(
-        metavar="QUEUE", help="The queue's name, as `outbox queues` has it.", autocompletion=completion.queues
+        metavar="QUEUE", help="The queue's name, as shown by `outbox queues`.", autocompletion=completion.queues
     ),
 ]
 Name = Annotated[
@@ -43,7 +43,7 @@ Name = Annotated[
         metavar="CONSUMER", help="The consumer's name (not MODULE:NAME).", autocompletion=completion.consumers
     ),
 ]
-Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Ids of jobs, whole.")]
+Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Full job IDs.")]
 
 _SHOWN = 100
 
@@ -54,21 +54,21 @@ def list_jobs(
     status: Annotated[
         list[str] | None,
         typer.Option(
-            help=f"Only {', '.join(OPEN)}, {' or '.join(FINISHED)} ones (may be repeated); default: the first five of these."
+            help=f"Only {', '.join(OPEN)}, {' or '.join(FINISHED)} jobs (may be repeated); default: the first five."
         ),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help="The first so many of each status; default: 100, with --json all.")
+        int | None, typer.Option(min=1, help="Maximum jobs per status; default: 100, with --json all.")
     ] = None,
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Say which jobs a queue has: those that begin next first, those that have ended last first. Shows no payloads. Changes nothing.
+    """List a queue's jobs without payloads: queued jobs in run order, finished jobs newest first. Changes nothing.
 
-    Waiting ones (for another try) and failed ones (dead letters) are those in the consumer's tables; of completed and cancelled ones
-    Redis remembers the last thousand.
+    Waiting jobs (retries) and failed jobs (dead letters) come from the consumer's tables. Redis retains the last 1,000
+    completed and cancelled jobs.
 
-    Example: what is being done now, and by which process: consumer jobs list mail --status running
+    Example: running jobs and their processes: consumer jobs list mail --status running
     """
     for each in status or ():
         if each not in OPEN + FINISHED:
@@ -97,16 +97,14 @@ def list_jobs(
 def show(
     queue: Queue,
     id: Ids,
-    payload: Annotated[
-        bool, typer.Option("--payload", help="Print what is in the fields, and the result, too.")
-    ] = False,
+    payload: Annotated[bool, typer.Option("--payload", help="Include field values and the result.")] = False,
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Tell all about jobs: what Redis knows, and what PostgreSQL knows (the ledger, the next try, the dead letter and its reason).
+    """Show job details from Redis and PostgreSQL: status, ledger outcome, next retry and dead letter.
 
-    What is in the fields, and the result, is shown only with --payload; of a job that was completed or cancelled the
-    result, and not the payload, which Redis does not keep then. Changes nothing. Works without Redis, too.
+    Field values and the result require --payload. For completed or cancelled jobs, Redis retains the result but not the
+    payload. Changes nothing. Also works while Redis is unavailable.
 
     Example: consumer jobs show mail 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --payload
     """
@@ -125,19 +123,19 @@ def show(
 def cancel(
     consumer: Name, id: Ids,
     unseen: Annotated[
-        bool, typer.Option("--unseen", help="Also ids that nothing is known of: jobs that are on their way here.")
+        bool, typer.Option("--unseen", help="Accept unknown IDs, to cancel jobs that are not published yet.")
     ] = False,
     dry_run: DryRun = False, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
-    """See that jobs are not run, where it is not too late. Cannot be undone.
+    """Cancel jobs that have not started. Cannot be undone.
 
-    The consumer's ledger says so from then on, so that nobody runs them, whatever Redis forgets and the relay publishes again. One
-    that runs already goes on. Asks nothing; an unknown name or id changes nothing. Safe to interrupt, and to run again.
+    The cancellation is stored in the consumer's ledger, so it survives Redis data loss and republishing. Running jobs
+    continue. There is no confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt and repeat.
 
-    A queue that no consumer has opened yet (`-` in `outbox queues`) has no ledger to write this in: run a consumer of it
-    without any handler first, and end it.
+    A queue that no consumer has opened (`-` in `outbox queues`) has no ledger yet. First start and stop a consumer for
+    it that has no handlers.
 
-    Exit code 0: they are cancelled; 1: it did not get to the end, or not begin; 3: some are not, since they run or have ended.
+    Exit code 0: cancelled; 1: failed or incomplete; 3: some jobs are running or already finished.
 
     Example: consumer jobs cancel mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --dry-run
     """
@@ -164,12 +162,12 @@ def cancel(
 
 @app.command()
 def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = False, schema: Schema = None) -> None:
-    """Have jobs tried again that are dead letters: at once, with all attempts, and with their ids.
+    """Retry dead-lettered jobs immediately, with their original IDs and attempts reset.
 
-    The same as `consumer dead requeue CONSUMER --id ID`, which can also select by reason, type or time. Asks nothing; an unknown
-    name or id changes nothing. Safe to interrupt, and to run again or twice at a time.
+    Equivalent to `consumer dead requeue CONSUMER --id ID`, which can also filter by reason, type or time. There is no
+    confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt, repeat or run concurrently.
 
-    Exit code 0: done; 1: it did not get to the end, or not begin; 3: some stay, and it says why.
+    Exit code 0: done; 1: failed or incomplete; 3: some were skipped, for the reasons printed.
 
     Example: consumer jobs requeue mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11
     """

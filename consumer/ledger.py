@@ -1,19 +1,19 @@
-"""All SQL of the consumer's side.
+"""SQL for the consumer's tables.
 
 Invariants:
 
-* A row in ``processed_messages`` is inserted in the transaction of the effect, and before it: of two transactions with the
-  same event the second waits for the first, and then either finds the row (duplicate) or takes its place.
-* Rows are inserted in the order of their event ids, and versions locked in the order of their keys, so that overlapping
-  batches wait for each other instead of deadlocking.
-* A dead letter is written together with the event's ledger row, so an event never ends both applied and dead.
-* An event that waits (for another try, a handler, the versions before it) has a row in ``message_failures`` and a ledger row
-  that says so, written in one transaction; then nothing more is needed of Redis. The transaction that ends the waiting locks
-  the former, which others pass over, and changes both.
-* No statement waits for ever for another transaction: its process may be frozen. A wait that gets too long ends in
-  ``LockNotAvailable``; statements of handlers, and of COMMIT, wait as long as they would without us.
+* The ledger row (``processed_messages``) is inserted before the effect, in the same transaction. A second transaction
+  for the event waits for the first, then either finds the row (a duplicate) or inserts it.
+* A transaction with several events (`on_batch`) inserts rows in event ID order and locks versions in key order, so
+  overlapping batches do not deadlock.
+* A dead letter is written together with the event's ledger row, so an event is never both applied and dead.
+* An event waiting for a retry, a handler or an earlier version has a ``message_failures`` row and a ``waiting`` ledger
+  row, written atomically; Redis is then no longer needed. The transaction that resolves it locks the former row, which
+  other workers skip, and changes both.
+* Lock waits are bounded, because the holder may be frozen; a timeout raises ``LockNotAvailable``. This limit does not
+  apply to handlers' statements or to COMMIT.
 
-Connections are psycopg's, in a transaction that the caller begins and ends. Every name is qualified with the schema.
+The caller passes a psycopg connection and manages the transaction. All names are schema-qualified.
 """
 
 from __future__ import annotations
@@ -43,22 +43,22 @@ Parameters = dict[str, Any]
 
 _DAY_MS = 86_400_000
 
-#: Longest wait for another transaction, where it does not matter how long it is.
+#: Default lock timeout.
 _PATIENCE_SECONDS = 2.0
-#: Pages of the versions that are looked at in one go: 128 MiB.
+#: Pages of entity_versions scanned per cleanup call (128 MiB).
 _PAGES = 1 << 14
-#: What is kept of an entry that is no event: this many bytes, of so many fields. Of an event all of it is kept, so that it can
-#: be processed again, unless it is larger than PostgreSQL and we can handle well.
+#: Byte and field limits for truncating a dead letter. Decodable events are stored in full, up to LARGEST_BYTES, so that
+#: they can be requeued.
 KEPT_BYTES = 1 << 20
 _KEPT_FIELDS = 512
 LARGEST_BYTES = 256 << 20
-#: Of waiting events so many are leased at a time as bring about this much, as PostgreSQL stores it; one at least.
+#: Approximate limit on the stored size of the events in one lease. At least one event is leased.
 LEASED_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Entity:
-    """What a version counts for: the key, for one type of a topic."""
+    """The scope of a version: topic, event type and key."""
 
     topic: str
     type: str
@@ -83,17 +83,18 @@ _NO_LEASE = uuid.UUID(int=0)
 
 @dataclass(slots=True)
 class Waiting(Delivery):
-    """An event out of ``message_failures``, leased to us; nothing of it is in Redis any more.
+    """An event leased from ``message_failures``. It is no longer pending in Redis.
 
     Attributes:
-        id: the row's.
-        lease: what tells our lease from a later one's.
-        reason: what it waits for: ``failed`` (another try), ``no_handler``, ``gap`` (the versions before it).
-        attempts: failures that count; tries: all of them.
-        starts: since its last known outcome, this one included.
-        expired: it has waited for long enough.
-        past_gap: it may be applied although versions before it are missing.
-        first_failed_at: when it began to wait.
+        id: The row ID.
+        lease: The token that distinguishes this lease from later ones.
+        reason: ``failed`` (a retry), ``no_handler`` or ``gap`` (earlier versions are missing).
+        attempts: Failures that count towards the retry limit.
+        tries: All failures.
+        starts: Starts since the last recorded outcome, including this one.
+        expired: Its parking deadline has passed.
+        past_gap: It may be applied even if earlier versions are missing.
+        first_failed_at: When it began to wait.
     """
 
     id: int = 0
@@ -109,15 +110,15 @@ class Waiting(Delivery):
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """An event that is to wait.
+    """An event to schedule for retry or to park.
 
     Attributes:
-        delivery: as it came.
-        event: what is in it; None: put aside as no event before, and not to be read now.
-        reason: see `Waiting`.
-        seconds: until the next try; until it is given up, if it waits for anything else.
-        attempts, tries, starts: from now on.
-        error_class, error: what its handler raised.
+        delivery: The original delivery.
+        event: The decoded event; None for a requeued entry that is still undecodable.
+        reason: See `Waiting`.
+        seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
+        attempts, tries, starts: The new counter values.
+        error_class, error: The handler's exception.
     """
 
     delivery: Delivery
@@ -133,7 +134,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A delivery to put aside, as it arrived."""
+    """A delivery to dead-letter, with its raw fields."""
 
     delivery: Delivery
     event: Envelope | None
@@ -143,7 +144,7 @@ class DeadLetter:
     error_class: str | None = None
 
     def parts(self) -> list[bytes]:
-        """Names and values in turn; of an entry that is `cut` the beginning of each of the first 512 fields."""
+        """Return alternating names and values; if `cut`, only a prefix of each of the first 512 fields."""
         parts = _parts(self.delivery)
         if not self.cut:
             return parts
@@ -152,12 +153,12 @@ class DeadLetter:
 
     @property
     def cut(self) -> bool:
-        """Whether only the beginning is kept."""
+        """Whether the fields are stored truncated."""
         return size(self.delivery) > (LARGEST_BYTES if self.event else KEPT_BYTES)
 
 
 def _place(delivery: Delivery) -> str:
-    """The entry's id in its stream, or the job's in its queue; there the receipt's rest is another one with each delivery."""
+    """Return the stream entry ID or job ID, without the per-delivery suffix of a job's receipt."""
     return delivery.receipt.partition(":")[0]
 
 
@@ -172,12 +173,12 @@ def size(delivery: Delivery) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
-    """The consumer, and its topic, that the ledger remembers the most for.
+    """The consumer and topic that require the longest ledger retention.
 
     Attributes:
-        seconds: for how long it does.
-        retention_seconds: for how long the consumer is set to; less, where its outbox still has older events.
-        unseen_seconds: since a process of the consumer was last there.
+        seconds: The effective retention.
+        retention_seconds: The configured retention. It is shorter if the outbox still has older events.
+        unseen_seconds: Time since the consumer was last active.
     """
 
     consumer: str
@@ -188,15 +189,15 @@ class Keeper:
 
 
 class Ledger:
-    """The statements, for one consumer name in one schema."""
+    """Ledger queries for one consumer in one schema."""
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
         self.consumer = consumer
         self.schema = schema
         self._partitions = Partitions(schema, "processed_messages", "event_id", _millisecond, _first_id)
         self._tag = f"* consumer {consumer}"  # the marker comes first because PostgreSQL truncates long names
-        self._page = 0  # of the versions, where the next look for old ones begins
-        self._held: dict[str, datetime] = {}  # partitions of old ids, and when a row of theirs was processed
+        self._page = 0  # the entity_versions page where cleanup resumes
+        self._held: dict[str, datetime] = {}  # old partitions, with the processed_at that prevents dropping them
         names = {
             name: sql.Identifier(schema, name)
             for name in (
@@ -212,9 +213,11 @@ class Ledger:
             return sql.SQL(statement).format(**names)
 
         def bounded(statement: LiteralString, found: LiteralString = "work.*") -> sql.Composed:
-            """A statement that sets lock_timeout for itself, and what it was before when all its rows are there: no round
-            trip more. It has the rows of `before`; where it returns none, there is one of NULLs (an inner join might begin
-            with them, and then never set it back)."""
+            """Wrap a statement to set and restore lock_timeout without an extra round trip.
+
+            The statement must select from `before`. An empty result becomes one row of NULLs: an inner join could
+            short-circuit and never restore the setting.
+            """
             return sql.SQL("""
                 WITH before AS MATERIALIZED (
                     SELECT current_setting('lock_timeout') AS patience, set_config('lock_timeout', %s, true)
@@ -224,7 +227,7 @@ class Ledger:
                 SELECT {found} FROM after LEFT JOIN work ON true
             """).format(work=compose(statement), found=sql.SQL(found))
 
-        # How many, and which, if those are fewer than were asked for: to send and read all ids would take as long as to insert them.
+        # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
         fresh: LiteralString = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
 
         self._claim = bounded(
@@ -447,12 +450,10 @@ class Ledger:
     def claim(
         self, connection: Connection, ids: Iterable[uuid.UUID], patience_seconds: float = _PATIENCE_SECONDS
     ) -> set[uuid.UUID]:
-        """Insert the ledger rows of these events; returns those that are fresh. The others were processed before.
+        """Insert ledger rows and return the IDs that were not processed before.
 
-        Waits for transactions that insert the same rows, each for `patience_seconds`. Locks nothing else. Uses the
-        primary key.
-
-        Tags the transaction by the name of the application, for as long as it lasts (see `tag`).
+        Waits up to `patience_seconds` for each concurrent insert of the same row. Locks nothing else. Uses the primary
+        key. Sets application_name for the duration of the transaction (see `tag`).
         """
         return self._claimed(connection, self._claim, ids, patience_seconds)
 
@@ -489,27 +490,29 @@ class Ledger:
 
     @staticmethod
     def tag(connection: Connection) -> bytes | None:
-        """The application's name as PostgreSQL last said it. It says it of itself whenever the name changes, so when a
-        tagged transaction ends, too; asking costs nothing."""
+        """Return the last reported application_name, without a round trip.
+
+        PostgreSQL reports every change, including the reset when a tagged transaction ends.
+        """
         return None if connection.closed else connection.pgconn.parameter_status(b"application_name")
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
-        """Say in the ledger rows (inserted by this transaction) how the events ended, if not ``applied``."""
+        """Set an outcome other than ``applied`` on ledger rows that this transaction claimed."""
         _execute(connection, self._mark, (outcome, self.consumer, _array(ids)))
 
     def lock_versions(
         self, connection: Connection, entities: Iterable[Entity], patience_seconds: float = _PATIENCE_SECONDS
     ) -> dict[Entity, int | None]:
-        """Lock the entities against other consumers of the name, in order; returns the versions applied so far.
+        """Lock the entities in order and return their applied versions.
 
-        New entities get a row first, since what is not there cannot be locked; so does one that `delete_old` takes before
-        it is locked. Waits for each for `patience_seconds`. Uses the primary key.
+        Missing rows are inserted so that they can be locked, including any that `delete_old` removes concurrently.
+        Waits up to `patience_seconds` per lock. Uses the primary key.
         """
         patience = _milliseconds(patience_seconds)
         ordered = sorted(set(entities))
         columns = [[e.topic for e in ordered], [e.type for e in ordered], [e.key for e in ordered]]
         found: dict[Entity, int | None] = {}
-        for _ in range(2):  # what is new the second time is too young to be deleted
+        for _ in range(2):  # a reinserted row is too recent to be deleted again
             _execute(connection, self._touch, (patience, self.consumer, *columns))
             rows = _execute(connection, self._lock, (patience, self.consumer, *columns))
             found = {Entity(topic, kind, key): version for topic, kind, key, version in rows if topic}
@@ -532,7 +535,7 @@ class Ledger:
     def bury(
         self, connection: Connection, letters: Sequence[DeadLetter], patience_seconds: float = _PATIENCE_SECONDS
     ) -> None:
-        """Put deliveries aside, raw; burying what is no event twice keeps the first. Waits for who buries the same for so long."""
+        """Insert dead letters. An undecodable entry is stored once; a conflict waits up to `patience_seconds`."""
         for letter in letters:
             delivery, event = letter.delivery, letter.event
             _execute(
@@ -546,19 +549,21 @@ class Ledger:
                 ),
             )  # fmt: skip
 
-    # --- events that wait ---
+    # --- waiting events --- -
 
     def lease(
         self, connection: Connection, seconds: float, limit: int, suspects: bool = True
     ) -> tuple[list[Waiting], float | None]:
-        """Take up to `limit` events (fewer large ones) whose time has come, for so long; those that were started and not heard of since come
-        alone, and first, if `suspects` are wanted. Also: in how many seconds the next one is due, None: there is
-        none.
+        """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
-        Passes over what others are at. Walks message_failures_due; locks only the rows that it takes.
+        Skips locked rows. Scans message_failures_due and locks only the selected rows.
 
         Args:
-            connection: in autocommit mode.
+            connection: In autocommit mode.
+            suspects: Include events that were started without a recorded outcome. They come first, one per lease.
+
+        Returns:
+            The events, and the seconds until the next one is due (None if there is none).
         """
         token = uuid.uuid4()
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
@@ -572,14 +577,14 @@ class Ledger:
         return [], row[0] if row else None
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[Waiting]:
-        """What is leased by this token, and was not finished since. Walks what is not due yet of message_failures_due."""
+        """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
         rows = _execute(connection, self._leased_by, (self.consumer, token), binary=True).fetchall()
         return [self._waiting(row, token) for row in rows]
 
     @staticmethod
     def _waiting(row: Sequence[Any], token: uuid.UUID) -> Waiting:
         stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first = row
-        fields = dict(zip(parts[::2], parts[1::2], strict=False))  # an odd one is a person's doing, and stops nobody
+        fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
         return Waiting(
             stream,
             receipt,
@@ -599,7 +604,7 @@ class Ledger:
     def take(
         self, connection: Connection, waiting: Sequence[Waiting], patience_seconds: float = _PATIENCE_SECONDS
     ) -> set[int]:
-        """Lock these rows; returns those that are leased to us still. Uses the primary key."""
+        """Lock the rows that still belong to this lease and return their IDs. Uses the primary key."""
         rows = _execute(
             connection, self._take, (_milliseconds(patience_seconds), [row.id for row in waiting], waiting[0].lease)
         )
@@ -608,11 +613,11 @@ class Ledger:
     def retake(
         self, connection: Connection, ids: Iterable[uuid.UUID], patience_seconds: float = _PATIENCE_SECONDS
     ) -> set[uuid.UUID]:
-        """As `claim`, of events whose rows of message_failures we have locked: fresh is what waited, or is not known."""
+        """Like `claim`, for events locked by `take`. Return the IDs whose ledger row was waiting or missing."""
         return self._claimed(connection, self._retake, ids, patience_seconds)
 
     def wait(self, connection: Connection, waits: Sequence[Wait]) -> None:
-        """Let events wait, or wait on, whose ledger rows this transaction has claimed."""
+        """Insert or update the message_failures rows of events that this transaction has claimed."""
         for wait in waits:
             delivery, event = wait.delivery, wait.event
             values = {
@@ -628,19 +633,19 @@ class Ledger:
                 _execute(connection, self._wait, values | {"fields": _parts(delivery)})
 
     def done_waiting(self, connection: Connection, waiting: Sequence[Waiting]) -> None:
-        """Delete rows that this transaction has locked: their events are done, or put aside."""
+        """Delete the locked message_failures rows of finished or dead-lettered events."""
         _execute(connection, self._done_waiting, ([row.id for row in waiting],))
 
     def release(self, connection: Connection, waiting: Sequence[Waiting]) -> None:
-        """Give back what was leased and not started. Locks only these rows, and passes over those that others have."""
+        """Release leased events that were not started. Locks only their rows, and skips locked ones."""
         for lease, some in groupby(waiting, key=lambda row: row.lease):
             _execute(connection, self._release, ([row.id for row in some], lease))
 
     def wake(self, connection: Connection, reached: Mapping[Entity, int], limit: int) -> None:
-        """Let those that waited for these versions be due: per key, without gap, up to `limit`. Walks message_failures_gap.
+        """Make up to `limit` consecutive successors of each version due. Scans message_failures_gap.
 
-        Passes over rows that others have: whoever has one either waits for the version that we have locked, and then sees
-        that its turn has come, or has no use for it.
+        Skipping locked rows is safe: the holder either waits for this transaction's version lock and then sees the new
+        version, or does not need it.
         """
         ordered = sorted(reached)
         _execute(
@@ -650,16 +655,16 @@ class Ledger:
         )
 
     def wake_types(self, connection: Connection, types: Sequence[str], limit: int) -> int:
-        """Let up to `limit` that waited for a handler of one of these types be due. Walks message_failures_type."""
+        """Make up to `limit` events due that were parked for a handler of these types. Scans message_failures_type."""
         return _execute(connection, self._wake_types, (self.consumer, list(types), limit)).rowcount
 
     def lately_dead(self, connection: Connection, seconds: float, limit: int) -> int:
-        """How many dead letters there are of the last so many seconds; counts to `limit`. Walks dead_letters_time."""
+        """Count the dead letters of the last `seconds`, up to `limit`. Scans dead_letters_time."""
         row = _execute(connection, self._lately_dead, (self.consumer, seconds, limit)).fetchone()
         return int(row[0]) if row else 0
 
     def number_waiting(self, connection: Connection, limit: int) -> int:
-        """How many events wait for another try; counts to `limit`. Walks this consumer's part of message_failures_due."""
+        """Count this consumer's scheduled retries, up to `limit`. Can use message_failures_failed."""
         row = _execute(connection, self._number_waiting, (self.consumer, limit)).fetchone()
         return int(row[0]) if row else 0
 
@@ -682,7 +687,7 @@ class Ledger:
 
     @staticmethod
     def session_is_changed(connection: Connection) -> bool:
-        """Whether the session has settings that are not those it began with (see pg_settings.source), or another role."""
+        """Return whether the session's role or settings have changed (see pg_settings.source)."""
         row = _execute(
             connection,
             """
@@ -698,19 +703,18 @@ class Ledger:
     def remember(
         self, connection: Connection, retention_seconds: int, oldest: Mapping[str, tuple[int | None, int]]
     ) -> list[str]:
-        """Write down what this consumer needs the ledger to remember, for whoever forgets; see `needed_since`.
+        """Record this consumer's retention requirements; see `needed_since`.
 
-        There may be entries in our streams of events that the outbox has dropped meanwhile: published again for a group
-        that lagged, which has caught up before us. So what the outbox had stays written down for a margin (and up to once
-        more that) from when we first saw that it has it no more; we may have been away until then. Locks this consumer's
-        rows, in order of the topics; uses the primary key.
+        A stream may hold events that the outbox has since dropped, if they were republished for a lagging group that
+        caught up first. The previous bound is therefore kept for one to two margins from when this consumer, which may
+        have been down, first sees it advance. Locks this consumer's rows in topic order. Uses the primary key.
 
         Args:
-            oldest: by topic, of all that we read: Unix time before which no event was recorded that may come again, and
-                the margin in seconds; None: not known now, and what was written down before stays.
+            oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
+                and the margin in seconds. A bound of None keeps the stored value.
 
         Returns:
-            The topics of which nothing was written down before: this consumer is new to them.
+            The topics that are new to this consumer.
         """
         rows = _execute(
             connection,
@@ -724,24 +728,28 @@ class Ledger:
         return [topic for topic, new in rows if new]
 
     def needed_since(self, connection: Connection, margin_seconds: int) -> datetime:
-        """What was processed before may be forgotten: every consumer of the schema remembers for as long as it is set to,
-        and what its outbox could publish again or had lately, and the margin on top of that, for clocks that differ. A
-        consumer that is away keeps what it needed last. Reads a row a topic and consumer; ours must be there."""
+        """Return the time before which ledger rows may be purged.
+
+        It covers every consumer in the schema: its configured retention, and the events that its outbox has or recently
+        had, plus the margin for clock skew. An inactive consumer's last requirement still applies. Reads one row per
+        consumer and topic; this consumer's rows must exist.
+        """
         row = _execute(connection, self._keeper, {"margin": margin_seconds}, binary=True).fetchone()
         assert row is not None
         needed: datetime = row[-1]
         return needed
 
     def drop_partition(self, connection: Connection, before: datetime) -> str | None:
-        """Drop the oldest partition of ours of which all UUIDv7 ids are from before then, and no row was processed later
-        (ids may be much older than their events), and no event of them waits; returns its name.
+        """Drop the oldest expired managed partition, which holds rows of all consumers, and return its name.
 
-        It holds rows of every consumer. See `outbox.partitions.Partitions.drop_oldest`. For rows processed later it looks
-        into processed_messages_time, and reads the last pages, which are not in there yet: for a second at most, or it is
-        another time's turn. What is found is remembered here, so that it is not looked for every time.
+        A partition is expired if its UUIDv7 range precedes `before`, no row was processed later (IDs can be much older
+        than their events), and none of its events is waiting. See `outbox.partitions.Partitions.drop_oldest`.
+
+        The search for later rows uses processed_messages_time and reads the pages not yet summarized. After one second
+        it is deferred to a later call. A match is cached to avoid repeating the search.
 
         Args:
-            connection: in autocommit mode.
+            connection: In autocommit mode.
         """
 
         waiting = sql.Identifier(self.schema, "message_failures")
@@ -779,13 +787,14 @@ class Ledger:
         return self._partitions.drop_oldest(connection, is_old)
 
     def delete_old(self, connection: Connection, before: datetime, limit: int) -> int:
-        """Delete up to `limit` rows each of the ledger's default partition (ids that are not UUIDv7) that were processed
-        before then and do not wait, and of the versions that stand still since, of every consumer. Reads both; locks
-        only these rows. Of the versions a part at a time, and the next call goes on behind it: there may be very many, and nothing
-        says which are old.
+        """Delete up to `limit` ledger rows and `limit` versions last changed before `before`, for all consumers.
 
-        A version that was applied in sequence stays for ever, or the next one would be missing those before it; and any
-        stays while there are letters or waiting events of its key, over which nothing older must be applied.
+        Ledger rows come from the default partition (non-UUIDv7 IDs), excluding waiting events. Scans both tables and
+        locks only the deleted rows. entity_versions can be large and has no index on age, so each call scans the next
+        range of pages.
+
+        `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
+        its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
         """
         deleted = 0
         versions, letters, waits = (
@@ -826,9 +835,11 @@ class Ledger:
         return deleted
 
     def delete_dead(self, connection: Connection, before: datetime, days: int, limit: int) -> int:
-        """Delete up to `limit` of this consumer's dead letters that are older than so many days, and were put aside `before`
-        then, so that none goes before its ledger row may (see `needed_since`). Walks dead_letters_time; locks only these
-        rows, and passes over those that somebody works with."""
+        """Delete up to `limit` of this consumer's dead letters that are older than both `days` and `before`.
+
+        `before` ensures that none expires before its ledger row (see `needed_since`). Scans dead_letters_time, locks
+        only the deleted rows, and skips locked ones.
+        """
         table = sql.Identifier(self.schema, "dead_letters")
         return _execute(
             connection,
@@ -842,9 +853,11 @@ class Ledger:
         ).rowcount
 
     def forget_consumer(self, connection: Connection, unseen_seconds: float) -> tuple[int, float | None]:
-        """Keep nothing for this consumer any longer that others can do without, unless a process of it was there within
-        `unseen_seconds`. Returns how many of its rows of consumer_retention are gone, and how many seconds ago it was seen if
-        they are not. Uses the primary key."""
+        """Deregister this consumer unless it was active within `unseen_seconds`. Uses the primary key.
+
+        Returns:
+            The number of consumer_retention rows deleted and, if any remain, the seconds since it was active.
+        """
         table = sql.Identifier(self.schema, "consumer_retention")
         gone = _execute(
             connection,
@@ -865,8 +878,7 @@ class Ledger:
         return gone, row[0] if row else None
 
     def processed(self, connection: Connection, since: datetime) -> Iterator[tuple[uuid.UUID, str, datetime]]:
-        """Ids and outcomes of what was processed since then, and when, in order of the ids; streamed, in a transaction. Walks the
-        primary key."""
+        """Stream (ID, outcome, time) of events processed since `since`, by primary key. Requires a transaction."""
         with connection.cursor(name="processed", binary=True) as cursor:
             cursor.itersize = 5000
             cursor.execute(
@@ -881,11 +893,12 @@ class Ledger:
     # --- partitions ---
 
     def make_partitions(self, connection: Connection, days: int, ahead: int) -> int:
-        """Make partitions of the ledger, each of `days` days of UUIDv7 ids, from the running one on; return how many. See
-        `outbox.partitions.Partitions.make`.
+        """Create current and future ledger partitions of `days` days of UUIDv7 IDs, and return how many.
+
+        See `outbox.partitions.Partitions.make`.
 
         Args:
-            connection: in autocommit mode.
+            connection: In autocommit mode.
         """
         now, width = self._now(connection), days * _DAY_MS
         present = self._partitions.present(connection)
@@ -899,15 +912,15 @@ class Ledger:
         assert row is not None
         return int(row[0])
 
-    # --- for the doctor ---
+    # --- diagnostics --- --
 
     def keeper(self, connection: Connection, margin_seconds: int) -> Keeper | None:
-        """Whom the ledger remembers the most for, see `needed_since`; None: no consumer has been here."""
+        """Return the consumer that determines `needed_since`, or None if none is registered."""
         row = _execute(connection, self._keeper, {"margin": margin_seconds}, binary=True).fetchone()
         return Keeper(*row[:-1]) if row else None
 
     def seconds_ahead(self, connection: Connection) -> float:
-        """How far the partitions reach beyond the clock, up to the first gap; 0: not even to it."""
+        """Return the seconds of contiguous partition coverage from now; 0 if the present is not covered."""
         now = self._now(connection)
         return (covered_until(self._partitions.present(connection), now) - now) / 1000
 
@@ -919,20 +932,21 @@ class Ledger:
 def _execute(
     connection: Connection, query: Any, parameters: Any = None, *, binary: bool = False
 ) -> psycopg.Cursor[tuple[Any, ...]]:
-    """Execute by a cursor whose rows are tuples, whatever a handler has made of the connection's `row_factory`: of another kind,
-    a row that says that nothing is fresh could be taken for one that says an event is.
+    """Execute with tuple rows. A `row_factory` set by a handler could make a duplicate appear new.
 
     Args:
-        binary: for what has dates: psycopg reads their text in no other DateStyle than ISO.
+        binary: Required for dates, whose text form psycopg parses only in the ISO DateStyle.
     """
     return psycopg.Cursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
 
 
 @lru_cache(maxsize=64)
 def claim_key(schema: str) -> str:
-    """The statement of `consumer.first_time`, for any driver connection: it has a row where ``name`` and ``id`` are new. Of
-    two transactions with the same key the second waits for the first, for as long as its own lock_timeout says; it locks
-    nothing else. Uses the primary key."""
+    """Return the statement for `consumer.first_time`. It yields a row if ``name`` and ``id`` are new.
+
+    It runs on any driver connection. A second transaction with the same key waits for the first, subject to its own
+    lock_timeout. Locks nothing else. Uses the primary key.
+    """
     statement: LiteralString = """
         INSERT INTO {} (consumer, event_id) VALUES (%(name)s, %(id)s)
         ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
@@ -941,7 +955,7 @@ def claim_key(schema: str) -> str:
 
 
 def _millisecond(event_id: str) -> int:
-    """What the first 48 bits of a UUID say, as in a UUIDv7."""
+    """Return the first 48 bits of a UUID: the UUIDv7 timestamp."""
     return uuid.UUID(event_id).int >> 80
 
 
@@ -951,28 +965,30 @@ def _first_id(milliseconds: int) -> str:
 
 
 def _milliseconds(seconds: float) -> str:
-    """A wait as lock_timeout takes it; 0 would be for ever."""
+    """Format a lock_timeout of at least 1 ms, because 0 disables the timeout."""
     return str(max(1, round(seconds * 1000)))
 
 
 def _array(ids: Iterable[uuid.UUID]) -> str:
-    """An array in order, so that two transactions do not wait for each other; as one text literal, which psycopg sends faster than a
-    list, and without hyphens, which Python makes faster."""
+    """Return an array literal, sorted to prevent deadlocks.
+
+    psycopg sends a literal faster than a list, and UUIDs are faster to format without hyphens.
+    """
     return "{" + ",".join(sorted([f"{event_id.int:032x}" for event_id in ids])) + "}"
 
 
-# --- for operators -------------------------------------------------------------------------------------------------------
+# --- for operators ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Which dead letters, or waiting events; what is None or empty does not matter.
+    """A filter for dead letters or waiting events. Fields that are None or empty are ignored.
 
     Attributes:
-        numbers, events: their numbers and event ids; either will do.
-        since, until: when they were put aside (a waiting event: when it last failed), the end not included; aware.
-        after: only numbers above this one, to go on where a page ended.
-        limit: the first so many of them, by number.
+        numbers, events: Row numbers and event IDs. A row may match either.
+        since, until: Timezone-aware bounds on the dead-letter time or last failure. `until` is exclusive.
+        after: Only numbers above this one, for pagination.
+        limit: Maximum rows, lowest number first.
     """
 
     numbers: tuple[int, ...] = ()
@@ -1001,18 +1017,18 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class Aside:
-    """A dead letter, or an event that waits for another try.
+    """A dead letter or waiting event.
 
     Attributes:
-        number: of the dead letter, or of the waiting event.
-        event_id: None: it could not be read as an event.
-        error_class: of what the handler raised, None: there was no such error.
-        attempts: failures that counted.
-        last_failed_at: when it was put aside, or failed last.
-        stream, stream_id: where it was delivered.
-        cut: only the beginning of its fields was kept.
-        next_attempt_at: when a waiting event is due.
-        give_up_at: when it becomes a dead letter if what it waits for has not come.
+        number: The row ID.
+        event_id: None for an undecodable entry.
+        error_class: The class of the handler's exception, if any.
+        attempts: Failures that count towards the retry limit.
+        last_failed_at: When it was dead-lettered or last failed.
+        stream, stream_id: The source stream and entry.
+        cut: Its fields are truncated.
+        next_attempt_at: When a waiting event is due.
+        give_up_at: When a parked event is dead-lettered.
     """
 
     number: int
@@ -1035,11 +1051,11 @@ class Aside:
 
 
 class Operations:
-    """What operators ask about dead letters and waiting events, and do to them, for one consumer name in one schema.
+    """Operator queries and actions on one consumer's dead letters and waiting events.
 
-    Nothing here waits for a consumer while it holds what consumers want, but for new ledger rows, which both insert in order
-    of their ids. Letters are locked first: nobody waits for such a lock, all pass over what others hold. They are deleted last:
-    whoever puts the same delivery aside waits for that, and it waits for nothing any more.
+    To prevent deadlocks, no method waits for a consumer while holding a lock that consumers need, except on new ledger
+    rows, which both insert in ID order. Dead letters are locked first, with SKIP LOCKED. They are deleted last, because
+    a worker that dead-letters the same delivery waits for the deletion.
     """
 
     _LETTER: LiteralString = """
@@ -1050,7 +1066,7 @@ class Operations:
         id, event_id, topic, type, key, version, reason, error_class, error, attempts, first_failed_at, last_failed_at,
         stream, stream_id, false, next_attempt_at, give_up_at
     """
-    #: Letters of before the column, and what is no event, have no topic of their own; streams are named after theirs.
+    #: Derive a missing topic from the stream name, as for rows that predate the column.
     _TOPIC: LiteralString = "coalesce(topic, split_part(stream, ':', 1))"
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
@@ -1095,7 +1111,7 @@ class Operations:
         }
         return sql.SQL("WHERE {}").format(sql.SQL(" AND ").join(map(sql.SQL, clauses))), parameters
 
-    # --- looking ---
+    # --- queries ---
 
     def now(self, connection: Connection) -> datetime:
         """The database's clock."""
@@ -1105,32 +1121,31 @@ class Operations:
         return now
 
     def known(self, connection: Connection) -> list[str]:
-        """Consumers of which a process was ever here. Reads a small table, a row a topic."""
+        """Return the registered consumers. Reads a small table with one row per consumer and topic."""
         query = self._sql("SELECT DISTINCT consumer FROM {consumer_retention} ORDER BY consumer")
         return [consumer for (consumer,) in connection.execute(query)]
 
     def letters(self, connection: Connection, selection: Selection) -> Iterator[Aside]:
-        """Dead letters in order of their numbers; streamed, in a transaction. Walks dead_letters_pkey, or sorts what an index
-        finds."""
+        """Stream dead letters by number. Requires a transaction. Scans dead_letters_pkey or sorts index matches."""
         for row in self._stream(connection, self._select_letters(""), *self._where_letters(selection), 1000):
             yield Aside(*row)
 
     def letters_whole(self, connection: Connection, selection: Selection) -> Iterator[tuple[Aside, list[bytes]]]:
-        """The same with the raw fields, names and values in turn; a few at a time, for they may be large."""
+        """Like `letters`, with alternating raw field names and values. Uses small fetches, as rows may be large."""
         for *row, fields in self._stream(
             connection, self._select_letters(", fields"), *self._where_letters(selection), 10
         ):
             yield Aside(*row), fields
 
     def waiting(self, connection: Connection, selection: Selection) -> Iterator[Aside]:
-        """Waiting events in order of their numbers; as `letters`."""
+        """Like `letters`, for waiting events."""
         where, parameters = self._chosen(selection, "topic", "last_failed_at")
         select = self._sql("SELECT {columns} FROM {message_failures}", columns=sql.SQL(self._WAITING))
         for row in self._stream(connection, select, where, parameters, 1000):
             yield Aside(*row)
 
     def waiting_whole(self, connection: Connection, selection: Selection) -> Iterator[tuple[Aside, list[bytes]]]:
-        """As `letters_whole`."""
+        """Like `letters_whole`, for waiting events."""
         where, parameters = self._chosen(selection, "topic", "last_failed_at")
         select = self._sql("SELECT {columns}, fields FROM {message_failures}", columns=sql.SQL(self._WAITING))
         for *row, fields in self._stream(connection, select, where, parameters, 10):
@@ -1153,10 +1168,10 @@ class Operations:
             yield from cursor
 
     def numbers(self, connection: Connection, selection: Selection, by_version: bool) -> Iterator[tuple[int, bool]]:
-        """Numbers of dead letters, and whether each is the first of its key; streamed, in a transaction.
+        """Stream dead letter numbers, and whether each is first for its key. Requires a transaction.
 
         Args:
-            by_version: in order of their versions, for each key; else of their numbers, and none is called the first.
+            by_version: Sort each key by version. Otherwise sort by number and mark none as first.
         """
         where, parameters = self._where_letters(selection)
         first, order = (
@@ -1180,7 +1195,7 @@ class Operations:
             yield from cursor
 
     def kinds(self, connection: Connection, selection: Selection, most: int) -> list[tuple[str, str | None, int]]:
-        """Reason and type of dead letters and how many there are, up to so many kinds, the most frequent first."""
+        """Return up to `most` (reason, type, count) tuples of dead letters, most frequent first."""
         where, parameters = self._where_letters(selection)
         return connection.execute(
             self._sql(
@@ -1192,7 +1207,7 @@ class Operations:
         ).fetchall()
 
     def held_back(self, connection: Connection, selection: Selection) -> int:
-        """How many events wait for versions before theirs of the keys of these letters, and are later than them."""
+        """Count the later events of these dead letters' keys that are parked on a version gap."""
         where, parameters = self._where_letters(selection)
         row = connection.execute(
             self._sql(
@@ -1209,14 +1224,16 @@ class Operations:
     # --- one step of requeue and discard; in a transaction ---
 
     def be_patient(self, connection: Connection, seconds: float) -> None:
-        """Wait for no lock for longer, to the end of the transaction."""
+        """Set lock_timeout for the current transaction."""
         connection.execute("SELECT set_config('lock_timeout', %s, true)", (_milliseconds(seconds),))
 
     def hold(
         self, connection: Connection, numbers: Sequence[int], lock: bool
     ) -> list[tuple[int, uuid.UUID | None, bool]]:
-        """Number, event id, and whether it is cut, of those of the letters that are there, in order of their numbers; with
-        `lock` they are locked, but for those that somebody else has, which are passed over."""
+        """Return (number, event ID, truncated) of existing dead letters, by number.
+
+        With `lock`, lock the rows and skip those already locked.
+        """
         query = self._sql(
             "SELECT id, event_id, cut FROM {dead_letters} WHERE consumer = %s AND id = ANY (%s) ORDER BY id {lock}",
             lock=sql.SQL("FOR UPDATE SKIP LOCKED" if lock else ""),
@@ -1224,8 +1241,7 @@ class Operations:
         return connection.execute(query, (self.consumer, list(numbers))).fetchall()
 
     def expect(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
-        """Insert the ledger rows, as of waiting events, of those that the ledger has forgotten, in order of their ids; returns
-        which. Waits for who inserts the same."""
+        """Recreate purged ledger rows as ``waiting``, in ID order, and return the IDs. Waits for concurrent inserts."""
         query = self._sql("""
             INSERT INTO {processed_messages} (consumer, event_id, outcome)
             SELECT %s, event_id, 'waiting' FROM unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n) ORDER BY n
@@ -1234,8 +1250,7 @@ class Operations:
         return {event_id for (event_id,) in connection.execute(query, (self.consumer, _array(ids)))}
 
     def outcomes(self, connection: Connection, ids: Iterable[uuid.UUID], lock: bool) -> dict[uuid.UUID, str]:
-        """What the ledger says of the events; with `lock` the rows are locked, but for those that somebody else has, which
-        are passed over. Uses the primary key."""
+        """Return ledger outcomes by primary key. With `lock`, lock the rows and skip those already locked."""
         query = self._sql(
             "SELECT event_id, outcome FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) "
             "ORDER BY event_id {lock}",
@@ -1244,9 +1259,15 @@ class Operations:
         return dict(connection.execute(query, (self.consumer, _array(ids))).fetchall())
 
     def requeue(self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int]) -> set[int]:
-        """Make waiting events, due now, of letters that are locked, and whose ledger rows are; returns the numbers of those
-        for whose events there was none yet. `past_gap`: those that need not wait for versions before them, unless one of
-        these waits itself. Reads the waiting events' table where there are such."""
+        """Move dead letters to message_failures, due now. The caller must have locked them and their ledger rows.
+
+        Args:
+            past_gap: Numbers that may skip a version gap, unless an earlier version is itself waiting. Checking this
+                reads message_failures.
+
+        Returns:
+            The numbers moved. Events that are already waiting are skipped.
+        """
         rows = connection.execute(
             self._sql(
                 """
@@ -1276,11 +1297,11 @@ class Operations:
         return {number for (number,) in rows}
 
     def discard(self, connection: Connection, numbers: Sequence[int]) -> None:
-        """Delete letters that are locked."""
+        """Delete dead letters that the caller has locked."""
         connection.execute(self._sql("DELETE FROM {dead_letters} WHERE id = ANY (%s)"), (list(numbers),))
 
     def forget(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
-        """Delete the ledger rows (which are locked) of events that were put aside and not applied."""
+        """Delete the ledger rows of dead-lettered events. The caller must have locked them."""
         query = self._sql(
             "DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = 'dead'"
         )
@@ -1289,9 +1310,14 @@ class Operations:
     # --- cancelling; in a transaction ---
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> tuple[str | None, bool]:
-        """See that nobody runs this any more: by a ledger row, or that of what waits, which waits no more. Returns the outcome that
-        the ledger had before, None: no row; and whether it is cancelled now: nothing that was done before is, nor what waits and
-        somebody is at. Waits for who runs it for the first time. Uses the primary key, and message_failures_event."""
+        """Mark a job as cancelled in the ledger, and remove any scheduled retry.
+
+        Finished jobs and running retries are not cancelled. Waits for a running first attempt. Uses the primary key and
+        message_failures_event.
+
+        Returns:
+            The previous outcome (None if there was no row), and whether this call cancelled the job.
+        """
         inserted = connection.execute(
             self._sql("""
             INSERT INTO {processed_messages} (consumer, event_id, outcome) VALUES (%s, %s, 'cancelled')
@@ -1318,12 +1344,14 @@ class Operations:
             return "waiting", True
         return self.outcomes(connection, [event_id], lock=False).get(event_id), False
 
-    # --- sums ---
+    # --- totals ---
 
     def sums(self, connection: Connection) -> list[tuple[str, str, int, float, float | None]]:
-        """Of waiting events and dead letters, by reason: ``waiting`` or ``dead``, the reason, how many, seconds since the
-        oldest failed first, and for how many seconds the one that is due the longest has been due. Reads the consumer's part
-        of both tables."""
+        """Summarize waiting events and dead letters by reason. Reads the consumer's rows in both tables.
+
+        Each row has ``waiting`` or ``dead``, the reason, the count, the seconds since the earliest first failure (or
+        dead-lettering), and the longest time overdue in seconds.
+        """
         return connection.execute(
             self._sql("""
             SELECT 'waiting', reason, count(*), extract(epoch FROM clock_timestamp() - min(first_failed_at))::float8,
@@ -1339,14 +1367,14 @@ class Operations:
 
 
 def queues_read(connection: Connection, schema: str) -> list[tuple[str, str]]:
-    """Each consumer that was ever seen in this schema, and a queue's topic that it reads. Reads a small table, a row a topic."""
+    """Return (consumer, topic) for each registered queue. Reads a small table with one row per consumer and topic."""
     table = sql.Identifier(schema, "consumer_retention")
     query = sql.SQL("SELECT consumer, topic FROM {} WHERE starts_with(topic, %s) ORDER BY 1, 2").format(table)
     return connection.execute(query, (QUEUE_PREFIX,)).fetchall()
 
 
 def _is_text(text: str) -> bool:
-    """Whether PostgreSQL can have it: what is no text in a terminal's encoding comes as lone surrogates."""
+    """Return whether PostgreSQL can store the text. Undecodable terminal input arrives as lone surrogates."""
     try:
         text.encode()
     except UnicodeEncodeError:

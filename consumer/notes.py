@@ -1,8 +1,8 @@
-"""What a worker is at, in memory that outlives its process: whoever comes after it reads there what it died of.
+"""Worker state in shared memory, used to identify the cause of a crash.
 
-The memory is written without a lock, and who writes may be killed between any two instructions. So each part has a byte that
-says whether it is whole: 0 before the part changes, its kind when it has. A part that is not whole says nothing; nobody is in
-a handler while it is written.
+Writes take no lock, and the writer may be killed at any instruction. Each section therefore has a validity byte: 0
+during a write, and the section's kind afterwards. Incomplete sections are ignored, which is safe because the worker is
+not in a handler while it writes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from consumer.ledger import Waiting
 from outbox.health import PULSE_BYTES, Pulse
 from outbox.transport import Delivery
 
-#: Bytes of a note; what is never written costs no memory.
+#: Size of a note. Untouched pages use no memory.
 _BYTES: Final = 1 << 16
-#: Where its parts are.
+#: Section offsets.
 _RUNNING, _NAME, _LEASE, _FLAGS, _PULSE = 0, 60_000, 62_000, 62_400, 62_464
 _UPKEEP, _WORKED, _FATAL, _SETTLED = _FLAGS, _FLAGS + 8, _FLAGS + 9, _FLAGS + 12
 _LONGEST: Final = _NAME - 8
@@ -29,15 +29,15 @@ _NOTHING, _DELIVERIES, _ROWS, _MANY = range(4)
 
 @dataclass(frozen=True, slots=True)
 class Will:
-    """What a worker left that is gone.
+    """A worker's crash record.
 
     Attributes:
-        name: its name in the group.
-        lease: of the events out of ``message_failures`` that it took last; None: it took none.
-        deliveries: stream and receipt of those that a handler was called with just then.
-        rows: or these of ``message_failures``.
-        many: it was called with more than can be named here.
-        explained: whether that of all workers of the process says what ended it.
+        name: Its name in the consumer group.
+        lease: Its last lease on ``message_failures``, if any.
+        deliveries: Stream and receipt of each delivery in the running handler call.
+        rows: The ``message_failures`` IDs instead, if the events were leased.
+        many: The call had too many events to list.
+        explained: Some worker in the process was running a handler, which may account for the crash.
     """
 
     name: str
@@ -49,10 +49,10 @@ class Will:
 
 
 class Note:
-    """What one worker is at.
+    """One worker's current state.
 
     Attributes:
-        pulse: how it gets on, for `outbox.health`.
+        pulse: Its heartbeat, for `outbox.health`.
     """
 
     def __init__(self, memory: memoryview) -> None:
@@ -61,21 +61,21 @@ class Note:
 
     @classmethod
     def private(cls) -> Note:
-        """One that nobody else reads."""
+        """Create a note in unshared memory."""
         return cls(memoryview(bytearray(_BYTES)))
 
     # --- the worker writes ---
 
     def begin(self, name: str) -> None:
-        """A worker of this name begins."""
+        """Record the worker's name at startup."""
         self._write(_NAME, 1, name.encode())
 
     def leased(self, token: uuid.UUID) -> None:
-        """It has taken events out of ``message_failures``."""
+        """Record a lease on ``message_failures``."""
         self._write(_LEASE, 1, token.bytes)
 
     def running(self, deliveries: Sequence[Delivery]) -> None:
-        """A handler is about to be called with these, or, with none, has returned."""
+        """Record the deliveries of the next handler call. An empty sequence marks its end."""
         self._memory[_RUNNING] = _NOTHING
         if deliveries:
             kind = _ROWS if isinstance(deliveries[0], Waiting) else _DELIVERIES
@@ -84,20 +84,20 @@ class Note:
             self._write(_RUNNING, kind, text) if len(text) <= _LONGEST else self._write(_RUNNING, _MANY, b"")
 
     def worked(self) -> None:
-        """It is of use: it has done something."""
+        """Record that the worker has made progress."""
         self._memory[_WORKED] = 1
 
     def settled(self, wills: int) -> None:
-        """So many of the wills that it was given are done, or more were before."""
+        """Record the number of crash records recovered. The value never decreases."""
         struct.pack_into("I", self._memory, _SETTLED, max(wills, self.number_settled))
 
     def failed(self) -> None:
-        """It ends for a reason that would end the next one, too."""
+        """Record a fatal error that would also stop a replacement."""
         self._memory[_FATAL] = 1
 
     @property
     def upkeep_due(self) -> float:
-        """When what is done once a minute is to be done again, by whoever works then; by `time.monotonic`."""
+        """The `time.monotonic` time of the next per-minute maintenance. It survives worker restarts."""
         return float(struct.unpack_from("d", self._memory, _UPKEEP)[0])
 
     @upkeep_due.setter
@@ -119,7 +119,7 @@ class Note:
         return bool(self._memory[_FATAL])
 
     def will(self) -> Will | None:
-        """What the worker left, now that it is gone; None: it had not begun."""
+        """Return the dead worker's crash record, or None if it never started."""
         _, name = self._read(_NAME)
         if not name:
             return None
@@ -137,7 +137,7 @@ class Note:
         )
 
     def clear(self) -> None:
-        """Make it ready for the next worker. The time since the last progress goes on."""
+        """Reset the note for the next worker, preserving the time of the last progress."""
         self.pulse.begin()
         for part in (_RUNNING, _NAME, _LEASE, _WORKED, _FATAL):
             self._memory[part] = _NOTHING
@@ -159,18 +159,18 @@ class Note:
 
 
 def notes(number: int) -> list[Note]:
-    """So many notes, in memory that processes forked from now on share with this one."""
+    """Create notes in memory shared with processes forked later."""
     memory = memoryview(mmap.mmap(-1, number * _BYTES))
     return [Note(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
 
 
 def wills(some: Sequence[Note]) -> list[Will]:
-    """What the workers of one process left, now that it is gone."""
+    """Return the crash records of a dead process's workers."""
     left = [will for note in some if (will := note.will())]
     explained = any(will.deliveries or will.rows or will.many for will in left)
     return [replace(will, explained=explained) for will in left]
 
 
 def pulses(some: Sequence[Note]) -> dict[str, Pulse]:
-    """Those of their workers, by the names that `outbox.health` shows."""
+    """Return worker heartbeats by the names that `outbox.health` reports."""
     return {f"worker-{number}": note.pulse for number, note in enumerate(some)}

@@ -1,7 +1,7 @@
-"""`first_time`: the ledger for what is no event — webhooks, cron jobs, requests that come with a key.
+"""Idempotency keys for webhooks, cron jobs and requests.
 
-A key is a row of the ledger, under ``once:`` and the scope where events have their consumer's name, and with a UUIDv5 of the
-key for their id. No consumer has such a name, so no consumer and no `consumer reconcile` takes a key for an event.
+A key is a ledger row with ``once:<scope>`` as the consumer and a UUIDv5 of the key as the event ID. That is not a valid
+consumer name, so neither consumers nor `consumer reconcile` mistake a key for an event.
 """
 
 from __future__ import annotations
@@ -24,35 +24,35 @@ if TYPE_CHECKING:
 
 MAX_KEY: Final = 1000  #: characters
 
-#: What all ids of keys are derived from. Fixed for ever: with another one every key would be new.
+#: The UUIDv5 namespace. Never change it: every stored key would appear new.
 _NAMESPACE: Final = uuid.UUID("2ac2010a-9e97-4fa6-a7c6-27fbe93ad475")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
 def first_time(session: Caller, scope: str, key: str, *, schema: str = "public") -> bool:
-    """Whether this is the first time that `key` is met: true in exactly one transaction that commits.
+    """Return whether `key` is new: True in exactly one committed transaction.
 
-    Call it first, and do the work in the same transaction only if it is true. Another transaction with the same key waits
-    until this one ends: it then gets false, or takes its place if this one was rolled back or its process died. It waits for
-    as long as its ``lock_timeout`` says (``SET LOCAL lock_timeout = '5s'``), without end by default; after a time-out
-    nothing is known, and the transaction can only be rolled back. At REPEATABLE READ and above the one that waited in vain
-    is refused by PostgreSQL instead (SQLSTATE 40001): run it again.
+    Call it first and, if it returns True, do the work in the same transaction. A concurrent call with the same key
+    blocks, then returns False if this transaction commits, or True if it rolls back or its process dies.
 
-    A key is remembered for as long as the consumers of the schema remember events (30 days by default, see
-    ``CONSUMER_LEDGER_RETENTION_DAYS``), in a schema without consumers for ever.
+    The wait is unlimited unless ``lock_timeout`` is set (``SET LOCAL lock_timeout = '5s'``). After a timeout the result
+    is unknown and the transaction must be rolled back. At REPEATABLE READ and above, the blocked call fails with
+    SQLSTATE 40001 instead of returning False: retry its transaction.
+
+    Keys are retained as long as the schema's consumers retain events (``CONSUMER_LEDGER_RETENTION_DAYS``, 30 by
+    default), or indefinitely in a schema without consumers.
 
     Args:
-        session: a SQLAlchemy Session or Connection, a psycopg 3 connection, or Django's; pending changes of a Session are not flushed.
-        scope: what the keys are for, as ``payment-webhooks``; letters, digits and ``._/-``, at most 100. Keys of different
-            scopes have nothing to do with each other.
-        key: 1 to 1,000 characters, compared exactly (``é`` in one code point and in two are two keys).
-        schema: schema of the ledger (`consumer migrate`).
+        session: A SQLAlchemy Session or Connection, or a psycopg 3 or Django connection. A Session is not flushed.
+        scope: An independent namespace for keys, such as ``payment-webhooks``. Up to 100 letters, digits and ``._/-``.
+        key: 1 to 1,000 characters, compared exactly, without Unicode normalization.
+        schema: The ledger's schema (see `consumer migrate`).
 
     Raises:
-        InvalidKey: scope or key break their rule; nothing was sent to the database.
-        NoTransaction: the connection commits every statement by itself; nothing was sent to the database.
-        SchemaError: there is no ledger in the schema; says what to run.
-        SettingsError: `schema` is not a name that can be used; the database is not PostgreSQL.
+        InvalidKey: The scope or key is invalid. Nothing was sent to the database.
+        NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
+        SchemaError: The schema has no ledger. The message names the command to run.
+        SettingsError: `schema` is invalid, or the database is not PostgreSQL.
     """
     arguments = _arguments(scope, key)
     statement = ledger.claim_key(check_schema(schema))

@@ -1,4 +1,7 @@
-"""How much a worker takes at a time: into one read, and into one group, by how large and how quick the last was."""
+"""Adapt read and group sizes to recent payload sizes and handler times.
+
+A group is a set of deliveries that are acknowledged together. Each handler call in it has its own transaction.
+"""
 
 from __future__ import annotations
 
@@ -10,34 +13,35 @@ from typing import Final
 from consumer.processing.outcomes import Item
 from outbox.transport import Delivery
 
-#: The handlers that are called with one event take about so long at most in one group, by their pace in the last one.
+#: Target time per group for single-event handlers, estimated from the previous group.
 _BATCH_SECONDS = 0.5
-#: When they take so long nonetheless, the finished part is acknowledged; a job that has not started goes back to others.
+#: After this time, a group's finished deliveries are acknowledged and its unstarted jobs are released.
 _OVERRUN_SECONDS = 1.0
-#: Jobs that are claimed at once take about this long together, by the mean of late.
+#: Target total run time of jobs claimed together, estimated from a moving average.
 _PREFETCH_SECONDS = 0.1
-#: Weight of the last batch in that mean.
+#: Weight of the latest group in that average.
 _LATE = 0.25
-#: After the end of a process batches have a part of their size, and grow by an eighth each: the next such event takes less along.
+#: Divisor of the group size after a crash, so that another crash affects fewer deliveries. The size then grows by an
+#: eighth per group.
 _CAREFUL = 4
-#: Deliveries are asked for by number, and what they have of bytes is not known before: so few at first, then at most four
-#: times as many as the last time, and so many that all streams together bring about this much.
+#: Payload sizes are unknown before a read, so the count starts small, grows at most fourfold per read, and is limited
+#: to about READ_BYTES across all streams.
 _FIRST_COUNT: Final = 16
 READ_BYTES: Final = 16 << 20
 
 
 class Pace:
-    """Of one worker.
+    """Chooses one worker's read and group sizes.
 
     Args:
-        most: deliveries in one group, and in one read of a stream, whatever they are like.
-        streams: how many are read at a time.
-        careful: another process has just died of what may come now.
-        jobs: it reads queues, where others can have what is not read.
+        most: Maximum deliveries per group and per read of a stream.
+        streams: Number of streams read together.
+        careful: The previous process crashed, and the cause may be redelivered.
+        jobs: The worker reads queues, where unread jobs remain available to other workers.
 
     Attributes:
-        count: how many deliveries to ask of each stream for.
-        quick: so many are run in the time for one group.
+        count: Deliveries to request per stream.
+        quick: Deliveries that fit in a group's target time.
     """
 
     def __init__(self, most: int, streams: int, *, careful: bool, jobs: bool) -> None:
@@ -45,10 +49,10 @@ class Pace:
         self._trusted = max(1, most // (_CAREFUL if careful else 1))
         self.count = 1 if jobs else min(_FIRST_COUNT, most)
         self.quick = most
-        self._job_seconds = 0.0  # mean of late; 0: not known
-        self._began: float | None = None  # the first handler in the group that is called with one event
-        self._has_run = False  # something of it
-        self._patient = False  # however long it takes
+        self._job_seconds = 0.0  # moving average; 0 if unknown
+        self._began: float | None = None  # start of the group's first single-event handler
+        self._has_run = False  # a transaction in this group has finished
+        self._patient = False  # ignore the time limit
 
     @property
     def batch(self) -> int:
@@ -56,38 +60,39 @@ class Pace:
         return min(self._trusted, self.quick)
 
     def has_read(self, found: Sequence[Delivery]) -> None:
-        """See how many to ask for the next time."""
+        """Update the size of the next read."""
         if size := bytes_of(found):
             room = READ_BYTES * len(found) // size // self._streams
-            # No more than go into a few groups: what would wait here for long, others can have.
+            # Read only a few groups ahead, leaving the rest to other workers.
             self.count = max(1, min(room, 4 * self.count, self._trusted, 4 * self.quick))
 
     def begin(self) -> None:
-        """A group begins."""
+        """Start a group."""
         self._began, self._has_run = None, False
 
     def calls(self, items: Sequence[Item]) -> None:
-        """A handler is about to be called with this, or none."""
+        """Start the timer at the group's first single-event handler call."""
         if self._began is None and items and items[0].is_single:
             self._began = time.monotonic()
 
     def has_run(self) -> None:
-        """Something was started, and is over."""
+        """Record that a transaction has finished."""
         self._has_run = True
 
     @property
     def is_overrun(self) -> bool:
-        """Whether no more is to be started in this group: acknowledgements are not delayed for long, and of jobs others are to have the rest."""
+        """Whether to end the group early, so that acknowledgements and unstarted jobs are not delayed."""
         if self._began is None or not self._has_run or self._patient:
             return False
         return time.monotonic() >= self._began + _OVERRUN_SECONDS
 
     def end(self, items: Sequence[Item], handler_seconds: float) -> None:
-        """What has become of a group's items, and how long the handlers took that are called with one event.
+        """Update the sizes from a group's outcomes and the time spent on single-event handlers.
 
-        What it costs besides, and a call with many events, would only come more often if there were fewer in each."""
+        Per-group overhead and batch handlers are excluded, because smaller groups would only incur them more often.
+        """
         ended = [item for item in items if item.outcome is not None]
-        self._patient = self.is_overrun and not ended  # or what is rolled back each time would go round for ever
+        self._patient = self.is_overrun and not ended  # otherwise a slow rollback could repeat forever
         self._trusted = min(self._most, self._trusted + self._trusted // 8 + 1)
         if ran := sum(item.is_single for item in ended):
             self.quick = max(1, int(ran * _BATCH_SECONDS / max(handler_seconds, 1e-6)))
@@ -98,5 +103,5 @@ class Pace:
 
 
 def bytes_of(deliveries: Iterable[Delivery]) -> int:
-    """What their fields have together, without the names."""
+    """Return the total size of the field values in bytes."""
     return sum(map(len, chain.from_iterable([delivery.fields.values() for delivery in deliveries])))

@@ -1,8 +1,8 @@
-"""Typed payloads: what a handler's annotation says about its events, and their payloads as that type.
+"""Decode payloads as the type in a handler's annotation.
 
-``Envelope[Payment]`` for `Consumer.on`, ``list[Envelope[Payment]]`` for `Consumer.on_batch`. Dataclasses, msgspec Structs and
-whatever else msgspec knows are read by msgspec, strictly: nothing is taken for a number because it looks like one. Pydantic
-models and dataclasses are read by pydantic, as they are configured, also when they are nested in other types.
+Use ``Envelope[Payment]`` for `Consumer.on` and ``list[Envelope[Payment]]`` for `Consumer.on_batch`. msgspec decodes
+dataclasses, Structs and its other supported types strictly, without coercing strings to numbers. Pydantic validates its
+own models and dataclasses as configured, even when they are nested in other types.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from outbox.pydantic_json import is_pydantic
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-    #: Annotations are evaluated when they are asked for there, and another parameter's may be a type checker's only.
+    #: Python 3.14 evaluates annotations on access, and some may name types imported only for type checking.
     _signature = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
     _signature = inspect.signature
 
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 _ANY = types.AnyType()
-#: The one message of msgspec's that quotes the payload.
+#: The only msgspec message that quotes the payload.
 _QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
 _PLACE = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
 
 
 class Payload:
-    """A type that payloads are to have.
+    """A payload type and its decoder.
 
     Raises:
-        SettingsError: no payload could be read as that.
+        SettingsError: The type cannot be decoded from a payload.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -55,10 +55,10 @@ class Payload:
         self._read = _reader(kind)
 
     def typed(self, event: Envelope) -> Envelope:
-        """The event with its payload as the type.
+        """Return the event with its payload converted to the type.
 
         Raises:
-            PayloadMismatch: the payload does not fit; says where and which rule, never the value.
+            PayloadMismatch: The payload does not match. The message gives the path and rule, never the value.
         """
         if self.kind is bytes:
             if is_json(event.content_type):
@@ -70,7 +70,7 @@ class Payload:
             return msgspec.structs.replace(event, payload=self._read(event.data))
         except PayloadMismatch:
             raise
-        except Exception as error:  # a check of the type's own, whose text may quote the value
+        except Exception as error:  # a custom validator, whose message may quote the value
             raise PayloadMismatch("payload", f"is refused by its type: {type(error).__name__}") from None
 
 
@@ -178,7 +178,7 @@ def _pydantic_class(info: object) -> Any:
 
 
 def _parts(info: object, seen: set[int]) -> Iterator[object]:
-    """A type's description and all that it consists of, once each, except for the fields of pydantic classes."""
+    """Yield a type description and each nested one once, excluding the fields of pydantic classes."""
     if isinstance(info, tuple):
         for each in info:
             yield from _parts(each, seen)
@@ -200,7 +200,7 @@ def _mismatch(error: msgspec.ValidationError) -> PayloadMismatch:
 
 
 def _refuse_ambiguous(value: Any, path: str) -> None:
-    """Refuse datetimes that mean another instant elsewhere, and decimals with which nobody can count."""
+    """Reject naive datetimes and times, and non-finite decimals."""
     if isinstance(value, Decimal):
         if not value.is_finite():
             raise PayloadMismatch(path, "Expected a finite decimal")
@@ -247,16 +247,16 @@ def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
 
 
 def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
-    """The type that a handler's annotation gives its events' payloads; None: it says nothing about them.
+    """Return the payload type from a handler's annotation, or None if it specifies none.
 
     Raises:
-        SettingsError: it cannot be called with two arguments; its annotation cannot be resolved or used.
+        SettingsError: The handler does not take two arguments, or its annotation is unresolvable or invalid.
     """
     if not callable(function):
         raise SettingsError("cannot be called")
     try:
         signature = _signature(function)
-    except (TypeError, ValueError):  # of some builtins nobody knows it
+    except (TypeError, ValueError):  # some builtins have no signature
         return None
     wanted = "(events, session)" if batch else "(event, session)"
     try:
@@ -302,7 +302,7 @@ def _is_payload(kind: type) -> bool:
 
 
 def _resolved(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
-    """A parameter's annotation as a type. Others' may name what only a type checker imports; they are left alone."""
+    """Resolve only this parameter's annotation: others may name types imported only for type checking."""
     alone = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
     try:
         return typing.get_type_hints(alone, _globals(function), include_extras=True)[parameter.name]
@@ -314,7 +314,7 @@ def _resolved(function: Callable[..., object], parameter: inspect.Parameter) -> 
 
 
 def _globals(function: Any) -> dict[str, Any]:
-    """The names around the function in a partial, a method, an object that can be called, or below a decorator."""
+    """Return a function's globals, unwrapping partials, methods, callable objects and decorators."""
     while not (inspect.isfunction(function) and not hasattr(function, "__wrapped__")):
         if isinstance(function, functools.partial):
             function = function.func

@@ -1,7 +1,7 @@
-"""Compare an outbox with a consumer's ledger, in one database or two: what is missing, and what nobody recorded.
+"""Compare an outbox with a consumer's ledger, in one database or two, to find missing and extra events.
 
-The only module of this side that looks into the outbox. Both are read in order of the event ids, side by side, and what
-differs is kept in files, so that any number of rows needs no memory here (PostgreSQL sorts the outbox on its disk).
+Both are streamed in event ID order and differences spill to files, so memory use is bounded. PostgreSQL sorts the
+outbox on disk.
 """
 
 from __future__ import annotations
@@ -19,29 +19,28 @@ from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
 from outbox.store import Recorded, Store
 
-#: Ids that are looked for in the outbox at once.
+#: IDs per outbox lookup.
 _LOOKED_FOR = 100_000
-#: By how much the clocks of two databases may differ.
+#: Allowed clock skew between the databases.
 _CLOCKS = timedelta(hours=1)
 _IN_MEMORY_BYTES = 1 << 20
 _READ = 5000  # ids at a time
 
 
 class Found:
-    """Events by id, in the order in which they were added, with a number each: where they are in the outbox. Any number: beyond a
-    mebibyte they are in a file that has no name and goes with this object."""
+    """A list of event IDs, each with a number such as its outbox position. Spills to a temporary file above 1 MiB."""
 
     _ENTRY = struct.Struct("!16sq")
 
     def __init__(self) -> None:
-        self._file = tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115  # as long as we are there
+        self._file = tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115  # closed in __del__
         self._number = 0
 
     def __del__(self) -> None:
         self._file.close()
 
     def add(self, event_id: uuid.UUID, position: int = 0) -> None:
-        """Add one; not once it has been looked at."""
+        """Append an entry. Must not be called once iteration has begun."""
         self._file.write(self._ENTRY.pack(event_id.bytes, position))
         self._number += 1
 
@@ -52,11 +51,11 @@ class Found:
         return (uuid.UUID(bytes=event_id) for event_id, _ in self._entries())
 
     def positions(self) -> Iterator[int]:
-        """Where they are, in the same order."""
+        """Yield the positions in insertion order."""
         return (position for _, position in self._entries())
 
     def numbered(self) -> Iterator[tuple[uuid.UUID, int]]:
-        """Both."""
+        """Yield (ID, number) pairs."""
         return ((uuid.UUID(bytes=event_id), number) for event_id, number in self._entries())
 
     def _entries(self) -> Iterator[tuple[bytes, int]]:
@@ -67,16 +66,16 @@ class Found:
 
 @dataclass(slots=True)
 class Report:
-    """What differs.
+    """The differences between an outbox and a ledger.
 
     Attributes:
-        compared: events recorded in the time looked at, of the consumer's topics and types.
-        missing: recorded more than `grace` ago and not in the ledger: to be published again.
-        late: not in the ledger, but so young that they may be on their way, or jobs for later.
-        extra: in the ledger, and not recorded in this outbox.
-        older: in the ledger and not in the outbox, but older than all that it still has, so that it may have dropped them.
-        dead: in the ledger as put aside in dead_letters.
-        waiting: in the ledger as waiting for another try, a handler or an earlier version.
+        compared: Events of the consumer's topics and types recorded in the period.
+        missing: Not in the ledger after `grace`; these need republishing.
+        late: Not in the ledger, but still within `grace`, or jobs not yet due.
+        extra: In the ledger but not recorded in this outbox.
+        older: Only in the ledger, but old enough that the outbox may have dropped them.
+        dead: Dead-lettered according to the ledger.
+        waiting: Waiting for a retry, a handler or an earlier version.
     """
 
     compared: int = 0
@@ -99,12 +98,12 @@ def reconcile(
     outbox_schema: str = "public",
     ledger_schema: str = "public",
 ) -> Report:
-    """Compare what was recorded since `since` (of the consumer's topics, and of types that it handles) with its ledger.
+    """Compare a consumer's ledger with the events of its topics and handled types recorded since `since`.
 
     Args:
-        outbox, ledger: in a transaction each, since the rows are streamed.
-        since: aware; not older than what outbox and ledger keep.
-        now: the time on the outbox's clock.
+        outbox, ledger: Each in a transaction, because rows are streamed.
+        since: Timezone-aware, and within the retention of both outbox and ledger.
+        now: The current time by the outbox's clock.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.recorded(outbox, consumer.topics, since)
@@ -121,8 +120,8 @@ def reconcile(
             report.waiting += 1
         elif outcome is None:
             (report.late if _due(event) > now - grace else report.missing).add(event.id, event.position)
-    # Recorded before `since` and processed after, or of a type that had a handler once: not extra after all.
-    # Nor is what retention has dropped: it drops meanwhile, too, so it is asked last from when on the outbox has everything.
+    # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
+    # Cleanup runs concurrently, so the retention bound is read after the lookup.
     rest = unknown.numbered()
     while some := list(islice(rest, _LOOKED_FOR)):
         known = store.known(outbox, [event_id for event_id, _ in some])
@@ -139,15 +138,14 @@ def reconcile(
 
 
 def _due(event: Recorded) -> datetime:
-    """From when on it may be processed: a job may be for later."""
-    with suppress(ValueError, TypeError):  # it is no instant
+    """Return the earliest processing time, allowing for delayed jobs."""
+    with suppress(ValueError, TypeError):  # run_at is missing or invalid
         return max(event.created_at, datetime.fromisoformat(event.run_at or ""))
     return event.created_at
 
 
 def _recorded_by(event_id: uuid.UUID, processed_at: datetime) -> int:
-    """By when at the latest the event was recorded, in milliseconds since 1970: before it was processed, and about when its
-    id was made if that is a UUIDv7."""
+    """Estimate the latest recording time in Unix milliseconds: the processing time, or an earlier UUIDv7 timestamp."""
     processed = _milliseconds(processed_at)
     return min(processed, event_id.int >> 80) if event_id.version == 7 else processed
 
@@ -159,9 +157,10 @@ def _milliseconds(instant: datetime) -> int:
 def _merged(
     recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]]
 ) -> Iterator[tuple[Recorded, str | None, None] | tuple[uuid.UUID, str, datetime]]:
-    """Both in order of their ids: an event with its outcome, one without, or an id that was not recorded and when it was
-    processed. The ledger is read
-    from first: what is recorded meanwhile may then seem late, but what is processed meanwhile never extra."""
+    """Merge by ID, yielding (event, outcome or None, None), or the ledger row if no event matches.
+
+    The ledger is read first, so a concurrent event may appear late but never extra.
+    """
     rows = iter(processed)
     row = next(rows, None)
     last: uuid.UUID | None = None

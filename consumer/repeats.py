@@ -1,4 +1,7 @@
-"""What happens over and over is told a few times, and then once a minute how often it did: an outage must not fill a disk with its log."""
+"""Rate-limit repeated log messages, so that an outage cannot fill the disk.
+
+The first few are logged individually, followed by one count per minute.
+"""
 
 from __future__ import annotations
 
@@ -7,30 +10,30 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-#: What is the same: names that come from code, not from data.
+#: The grouping key. Its names must come from code, not from data.
 Kind = tuple[str, str]
 
-#: How long something is counted before it is told, and how long it must be quiet to be forgotten.
+#: The summary interval, and the idle time after which a count resets.
 SECONDS: Final = 60.0
-#: Kinds that are told apart; what comes after them is taken together.
+#: Maximum distinct kinds. Further kinds share one counter.
 _MOST: Final = 1000
 _OTHERS: Final = ("others", "of many kinds")
 
 
 @dataclass(slots=True)
 class _Run:
-    until: float  # the end of its minute
+    until: float  # end of the current interval
     number: int = 0
-    before: int = 0  # of them, before this minute
+    before: int = 0  # count at the start of the interval
     last: str = ""
 
 
 class Repeats:
-    """Counts what is of one kind, from the first until there was none for a minute.
+    """Counts occurrences by kind, resetting after an idle minute.
 
     Args:
-        few: so many are told one by one.
-        clock: in seconds.
+        few: Number of occurrences logged individually.
+        clock: Returns seconds.
     """
 
     def __init__(self, few: float, clock: Callable[[], float] = time.monotonic) -> None:
@@ -38,7 +41,7 @@ class Repeats:
         self._runs: dict[Kind, _Run] = {}
 
     def meet(self, kind: Kind, what: str = "") -> int:
-        """Which of its kind this is, from 1 on; after a `few` it is counted for `more`."""
+        """Count an occurrence and return its 1-based ordinal. `more` reports those beyond `few`."""
         if kind not in self._runs and len(self._runs) >= _MOST:
             kind = _OTHERS
         run = self._runs.setdefault(kind, _Run(self._clock() + SECONDS))
@@ -46,10 +49,10 @@ class Repeats:
         return run.number
 
     def more(self, at_once: bool = False) -> list[tuple[Kind, int, str]]:
-        """Kinds whose minute is over, how many of them were not told one by one, and what the last one was.
+        """Return (kind, suppressed count, last detail) for each kind whose interval has ended.
 
         Args:
-            at_once: do not wait for the end of the minute, since nobody will ask again.
+            at_once: Include unfinished intervals, for the final call.
         """
         now, found = self._clock(), []
         for kind, run in list(self._runs.items()):

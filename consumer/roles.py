@@ -1,4 +1,4 @@
-"""Who may do what with the consumer's tables; see `outbox.roles`, which makes the script of it."""
+"""Privileges on the consumer's tables. `outbox.roles` generates the script."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from outbox.roles import Rights, Role, both
 
-#: What the consumer's role needs; what the handlers write is theirs to know.
+#: Privileges for consuming, excluding those that handlers need on application tables.
 CONSUMING: Final[Rights] = {
     "consumer_schema_version": "SELECT",
     "processed_messages": "SELECT, INSERT, UPDATE, DELETE",
@@ -16,12 +16,12 @@ CONSUMING: Final[Rights] = {
     "dead_letters": "SELECT, INSERT",
     "consumer_retention": "SELECT, INSERT, UPDATE, DELETE",
 }
-#: What it needs besides to forget what is old.
+#: Additional privileges for retention cleanup.
 UPKEEP: Final[Rights] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
-DEAD_LETTERS: Final[Rights] = {"dead_letters": "UPDATE, DELETE"}  # where they are not kept for ever
+DEAD_LETTERS: Final[Rights] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
 
 _READING: Final[Rights] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
-#: Requeue, discard, cancel and forget. What is locked needs UPDATE.
+#: Requeue, discard, cancel and forget. Locking a row requires UPDATE.
 _OPERATING: Final[Rights] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
@@ -29,7 +29,7 @@ _OPERATING: Final[Rights] = {
     "consumer_retention": "DELETE",
 }
 
-#: The consumer's side, by what follows the prefix in the role's name. The relay's role compares how long ledgers remember.
+#: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.
 ROLES: Final[Mapping[str, Role]] = {
     "consumer": Role(
         "runs `consumer run`", both(CONSUMING, both(UPKEEP, DEAD_LETTERS)), owns="processed_messages"

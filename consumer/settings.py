@@ -1,4 +1,4 @@
-"""Settings of the consumer's side; environment prefix ``CONSUMER_``. The rules are those of `outbox.settings`."""
+"""Consumer settings, with the environment prefix ``CONSUMER_``. The rules of `outbox.settings` apply."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ class ConsumerSettings(Settings):
 
     # --- Processes
 
-    #: Processes that `consumer run` forks (`--processes`), which a parent watches over: one that ends is replaced, and
-    #: what it died of is known and counted. 1: it works itself, and nobody watches. See docs/operations/concurrency.md.
+    #: Number of processes that `consumer run` forks (`--processes`). A supervisor replaces any that exit, and counts a
+    #: crash against the event that caused it. A single process runs unsupervised. See docs/operations/concurrency.md.
     #: Default 1.
     processes: int = Field(default=1, ge=1, le=256)
-    #: Threads of each (`--threads`), with connections of their own: for handlers that wait for others. Default 1.
+    #: Threads per process (`--threads`), each with its own connections. Useful for I/O-bound handlers. Default 1.
     threads: int = Field(default=1, ge=1, le=256)
     #: This process's name in the group; must be unique among running ones. Default: host, process id and a random part.
     process_name: str | None = Field(default=None, min_length=1, max_length=200)
-    #: How long what runs at SIGTERM may go on, in seconds; then the process ends by itself with exit code 75
-    #: (docs/operations/running.md#stopping-a-consumer), and what it had goes back as if it had not been delivered. At
-    #: least five less than whoever stops it waits until SIGKILL. Default 20.
+    #: Seconds that running handlers have to finish after SIGTERM. The process then releases its deliveries without
+    #: counting them and exits with code 75 (docs/operations/running.md#stopping-a-consumer). Set it at least 5 seconds
+    #: below the process manager's SIGKILL timeout. Default 20.
     drain_seconds: float = Field(default=20.0, ge=0, le=86_400)
-    #: How long a process may not be heard of before others take over its deliveries, in seconds. A batch may take
-    #: longer: what a process is at, it renews (docs/explanation/architecture.md#claims) three times as often. For jobs:
+    #: Seconds without renewal before other processes reclaim a delivery. Processing may take longer, because claims are
+    #: renewed three times per period (docs/explanation/architecture.md#claims). For jobs, see
     #: docs/how-to/jobs.md#how-long-a-job-may-take. Default 60.
     claim_seconds: float = Field(default=60.0, ge=0.05, le=86_400)
-    #: How often to look for deliveries to take over, in seconds. Looks that take long, since pending lists are, are
-    #: made less often: a fiftieth of the time, but four times in `CONSUMER_CLAIM_SECONDS` at least. Default 1.
+    #: Seconds between scans for deliveries to reclaim. With long pending lists, the interval grows to keep scans to 2%
+    #: of the time, up to a quarter of `CONSUMER_CLAIM_SECONDS`. Default 1.
     check_seconds: float = Field(default=1.0, gt=0, le=60)
 
     # --- Reading
@@ -48,51 +48,49 @@ class ConsumerSettings(Settings):
     #: acknowledged, and a PostgreSQL crash can undo and repeat about 50 ms of handler calls. Each event takes effect
     #: once either way. Default: true for jobs, false for events.
     durable_commits: bool | None = None
-    #: Longest wait for new entries in one read, in seconds; also how soon SIGTERM is noticed when idle, so that more
-    #: than a second counts as one. Default 1.
+    #: Maximum seconds that a read blocks for new entries. Values above 1 act as 1, so that an idle worker notices
+    #: SIGTERM promptly. Default 1.
     block_seconds: float = Field(default=1.0, gt=0, le=30)
-    #: After how many times a connection keeps a statement prepared, which makes handlers about a fifth faster; or
-    #: `never`. A number holds through PgBouncer, too: only from 1.22 on, with `max_prepared_statements`; else it is
-    #: refused at the start. Default: 5 on direct connections, never through a pooler.
+    #: Executions after which a connection prepares a statement, or `never`. Preparing speeds up handlers by about 20%.
+    #: A number also applies through PgBouncer, which must be 1.22 or later with `max_prepared_statements`; otherwise
+    #: startup fails. Default: 5 on direct connections, never through a pooler.
     prepare_threshold: Annotated[int, Field(ge=0, le=1000)] | Literal["never"] | None = None
 
-    # --- When something fails
+    # --- Failures
 
-    #: How often an event may be delivered whose process ended each time (killed, out of memory, crashed), or that lost
-    #: its connection to PostgreSQL each time, also alone, before it is put aside as a dead letter. From the third time
-    #: on it runs alone. Default 5.
+    #: Maximum deliveries of an event that repeatedly crashes its process (including kills and out-of-memory) or loses
+    #: its PostgreSQL connection, before it is dead-lettered. From the third delivery it runs in isolation. Default 5.
     max_deliveries: int = Field(default=5, ge=1, le=1000)
-    #: Seconds that an event waits for a handler of its type (of a version that is being deployed, say) before it is put
-    #: aside. At most what the ledger remembers. Default 3600.
+    #: Seconds that an event without a handler is parked, for example during a deployment, before it is dead-lettered.
+    #: Must not exceed the ledger retention. Default 3600.
     no_handler_seconds: float = Field(default=3600.0, ge=0)
-    #: Seconds that an event of a handler with `Order.NEXT` waits for the versions before it, before it is put aside. At
-    #: most what the ledger remembers. Default 3600.
+    #: Seconds that an `Order.NEXT` event waits for earlier versions before it is dead-lettered. Must not exceed the
+    #: ledger retention. Default 3600.
     gap_seconds: float = Field(default=3600.0, ge=0)
-    #: While so many events wait for another try, nothing new is read: it would fail, too. Default 10000.
+    #: Reading pauses while this many events are scheduled for retry, as new ones would likely fail too. Default 10000.
     max_waiting: int = Field(default=10_000, ge=1, le=10_000_000)
-    #: With so many dead letters in the last so many seconds nothing more is tried: a flood means that it is not the
-    #: events. The consumer goes on when they are older, requeued or discarded. A limit of 0: however many. Defaults
-    #: 1000 and 600.
+    #: The consumer pauses at this many dead letters within the window (in seconds), which suggests a systemic failure.
+    #: It resumes when they leave the window or are requeued or discarded. A limit of 0 disables this. Defaults 1000 and
+    #: 600.
     dead_letter_limit: int = Field(default=1000, ge=0, le=1_000_000)
     dead_letter_window_seconds: float = Field(default=600.0, gt=0, le=86_400)
 
-    # --- What is kept
+    # --- Retention
 
-    #: Schema of the ledger and its companions. Default `public`.
+    #: Schema of the consumer's tables. Default `public`.
     schema_name: SchemaName = Field(default="public", validation_alias="CONSUMER_SCHEMA")
-    #: Days for which the ledger remembers what was processed, and versions of keys that do not change (those of
-    #: `Order.NEXT` for ever, and those of keys with dead letters for as long as there are such). Longer than the outbox
-    #: keeps events (`OUTBOX_RETENTION_SECONDS`) by a day at least, and by an hour more than they then stay in the
-    #: stream (`OUTBOX_STREAM_KEEP_SECONDS`), or an event that comes again could be applied again; that is seen to at
-    #: the start and while it runs. It remembers longer where the outbox still has older events (a group lags), or
-    #: another consumer of the schema is set to more. Default 30.
+    #: Days to retain ledger rows and the versions of inactive keys. `Order.NEXT` versions never expire, nor do those of
+    #: keys that have dead letters. To prevent duplicate effects, it must exceed `OUTBOX_RETENTION_SECONDS` by a day,
+    #: and the sum of that and `OUTBOX_STREAM_KEEP_SECONDS` by an hour; this is checked at startup and while running.
+    #: Rows are retained longer if the outbox still has older events (a group lags), or another consumer in the schema
+    #: has a higher setting. Default 30.
     ledger_retention_days: int = Field(default=30, ge=1, le=3650)
-    #: Days for which dead letters are kept: at least as long as the ledger remembers
-    #: (`CONSUMER_LEDGER_RETENTION_DAYS`), so that what is put aside is never known as done without being there. What is
-    #: deleted was not applied, and cannot be any more (see docs/operations/dead-letters.md). Each process deletes
-    #: up to 500 at a time, of this consumer alone. Default: for ever.
+    #: Days to retain dead letters. Must be at least `CONSUMER_LEDGER_RETENTION_DAYS`, so that a dead letter does not
+    #: expire before its ledger row. A deleted dead letter was never applied and cannot be requeued (see
+    #: docs/operations/dead-letters.md). Each process deletes up to 500 at a time, for this consumer only. Default:
+    #: forever.
     dead_letter_retention_days: int | None = Field(default=None, ge=1, le=36_500)
-    #: Days that one partition of the ledger holds, and partitions kept ahead of the clock. Defaults 7 and 4.
+    #: Days per ledger partition, and the number of partitions created in advance. Defaults 7 and 4.
     ledger_partition_days: int = Field(default=7, ge=1, le=365)
     ledger_partitions_ahead: int = Field(default=4, ge=1, le=100)
 

@@ -1,6 +1,6 @@
-"""How dead letters, waiting events and jobs look: for people in a line or in many, and as JSON.
+"""Format dead letters, waiting events and jobs as text or JSON.
 
-Nobody's text reaches a terminal raw, and no payload is shown unasked.
+Untrusted text is escaped, and payloads are shown only on request.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from consumer.ledger import Aside
 from outbox.transport.base import JobState, queue_of
 from outbox.words import plain
 
-#: Why letters stay, and what to do.
+#: The explanation and remedy for each skip reason.
 STAY = {
     Kept.CUT: "only the beginning of them was kept",
     Kept.DONE: "their events were applied after all, or newer ones were: discard them",
@@ -28,11 +28,11 @@ STAY = {
 }
 
 
-# --- dead letters and waiting events -------------------------------------------------------------------------------------
+# --- dead letters and waiting events ----------------------------------------------------------------------------------
 
 
 def instant_shown(instant: datetime) -> str:
-    """In UTC, to the second."""
+    """Format a time in UTC, to the second."""
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
@@ -68,8 +68,8 @@ def record(one: Aside) -> dict[str, Any]:
 
 
 def pairs_of(parts: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Names and values."""
-    return zip(parts[::2], parts[1::2], strict=False)  # one that was cut, or a person's, may lack the last
+    """Pair up alternating field names and values."""
+    return zip(parts[::2], parts[1::2], strict=False)  # truncated or edited rows may lack the last value
 
 
 def _text(value: bytes) -> str | None:
@@ -80,7 +80,7 @@ def _text(value: bytes) -> str | None:
 
 
 def fields_shown(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[dict[str, Any]]:
-    """The raw fields for JSON: names and sizes, and what is in them where it is asked for."""
+    """Return field names and sizes for JSON, with values if `payload` is set."""
     fields = []
     for name, value in pairs:
         field: dict[str, Any] = {"name": name.decode(errors="backslashreplace"), "size": len(value)}
@@ -95,7 +95,7 @@ def fields_shown(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[di
 
 
 def letter_told(name: str, letter: Aside, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
-    """All about a letter, for people."""
+    """Yield the lines of a dead letter's detail view."""
     yield f"dead letter {letter.number} of consumer {name}"
     yield f"  event     {letter.event_id or 'could not be read as one'}"
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {'-' if letter.version is None else letter.version}"
@@ -110,7 +110,7 @@ def letter_told(name: str, letter: Aside, parts: Sequence[bytes], payload: bool)
 
 
 def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterator[str]:
-    """A line for each raw field; what is in it only where it is asked for."""
+    """Yield one line per raw field, with its value if `payload` is set."""
     for key, value in fields:
         shown = ""
         if payload:
@@ -119,11 +119,11 @@ def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterato
         yield f"  field     {plain(key.decode(errors='backslashreplace'))}, {len(value):,} bytes{shown}"
 
 
-# --- jobs ----------------------------------------------------------------------------------------------------------------
+# --- jobs -------------------------------------------------------------------------------------------------------------
 
 
 def ended(end: Cancelled, one: Job, consumer: str, dry_run: bool) -> str:
-    """What came of cancelling it, or would, in words that go after its id."""
+    """Describe the actual or predicted result of a cancellation, for printing after the job ID."""
     if end.status == "running":
         return "is being run just now, and could not be cancelled: see what becomes of it"
     if end.status == "failed":
@@ -146,7 +146,7 @@ def _instant(instant: datetime | None) -> str:
 
 
 def _words(state: JobState) -> Iterator[str]:
-    """What Redis knows, but for whose job it is."""
+    """Yield phrases that describe a job's state in Redis."""
     yield f"since {_instant(state.since)}"
     yield f"priority {state.priority}"
     if state.count:
@@ -161,7 +161,7 @@ def _words(state: JobState) -> Iterator[str]:
 
 
 def job_line(one: JobState | tuple[str, str, Aside]) -> str:
-    """One of `Desk.jobs` in one line."""
+    """Format an item from `Desk.jobs` as one line."""
     if isinstance(one, JobState):
         words = [str(one.id), plain(_wire(one, "type")), f"key {plain(_wire(one, 'subject'))}", *_words(one)]
         return f"{one.status:9}  {'  '.join(words)}"
@@ -175,7 +175,7 @@ def job_line(one: JobState | tuple[str, str, Aside]) -> str:
 
 
 def _redis(state: JobState) -> dict[str, Any]:
-    """For JSON; without fields and result."""
+    """Return a job's Redis state for JSON, without fields or result."""
     instants = {
         name: value.isoformat() if (value := getattr(state, name)) else None
         for name in ("since", "added_at", "due_at", "deadline")
@@ -187,7 +187,7 @@ def _redis(state: JobState) -> dict[str, Any]:
 
 
 def summary(one: JobState | tuple[str, str, Aside]) -> dict[str, Any]:
-    """One of `Desk.jobs` for JSON; without fields and result."""
+    """Return an item from `Desk.jobs` for JSON, without fields or result."""
     if isinstance(one, JobState):
         return _redis(one)
     status, consumer, aside = one
@@ -198,14 +198,14 @@ def summary(one: JobState | tuple[str, str, Aside]) -> dict[str, Any]:
 
 
 def _pairs(one: Job) -> list[tuple[bytes, bytes]]:
-    """The raw fields. Redis keeps no payload of what has left the queue, the consumer's tables do."""
+    """Return the raw fields, preferring PostgreSQL: Redis drops the payload when a job leaves its queue."""
     for _, _, parts in one.waiting + one.dead:
         return list(pairs_of(parts))
     return list(one.state.fields.items()) if one.state else []
 
 
 def job_record(desk: Desk, queue: str, one: Job, payload: bool) -> dict[str, Any]:
-    """All about a job, for JSON."""
+    """Return a job's details for JSON."""
     known = _redis(one.state) if one.state else None
     if known is not None and one.state is not None and one.state.result is not None:
         known["result_size"] = len(one.state.result)
@@ -221,7 +221,7 @@ def job_record(desk: Desk, queue: str, one: Job, payload: bool) -> dict[str, Any
 
 
 def job_told(desk: Desk, queue: str, one: Job, payload: bool) -> Iterator[str]:
-    """All about a job, for people."""
+    """Yield the lines of a job's detail view."""
     state = one.state
     yield f"job {one.id} of queue {queue}: {status_of(one)}"
     if desk.away:

@@ -1,12 +1,13 @@
-"""Several processes under one parent, which forks them, replaces those that end, and remembers what they died of.
+"""Fork worker processes, replace those that exit, and pass crash records to the replacements.
 
-The parent opens no connection and starts no thread, so that it has nothing that a child could share by mistake. Where health and
-metrics are to be served, one more child does that: it reads the workers' notes, and they send it what they measure. It waits in
-one place, for a byte: a signal's (by the wakeup descriptor), and there its children's ends show, too. Signals are blocked from
-before a fork until the child has its own ways with them, so that none gets lost or meets the parent's.
+The parent opens no connections and starts no threads, so children cannot inherit any. If enabled, an extra child serves
+health and metrics from the workers' shared state and forwarded measurements.
 
-A child learns that its parent is gone by a pipe of which the parent alone has the other end; then it ends as by SIGTERM. The
-terminal's Ctrl-C reaches the parent and the children alike: they leave it to him.
+The parent waits only on the signal wakeup descriptor, which also reports child exits. Signals are blocked from before a
+fork until the child installs its handlers, so that none is lost or reaches the parent's handlers.
+
+A child detects the parent's death through a pipe whose write end only the parent holds, and then stops as on SIGTERM.
+Ctrl-C reaches every process; children ignore it and let the parent stop them.
 """
 
 from __future__ import annotations
@@ -39,20 +40,20 @@ from outbox.otel import flush
 
 _log = logging.getLogger(__name__)
 
-#: Pauses before a child is replaced that ended before it had done anything: the first, and the longest.
+#: Initial and maximum restart delay for a child that exited without making progress.
 _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.1, 5.0
-#: A child that has lived for so long was of use, even if nothing came.
+#: Uptime after which even an idle child counts as having started successfully.
 _OF_USE_SECONDS = 10.0
-#: Longest wait until it is looked whether anything is due.
+#: Maximum poll interval.
 _LOOK_SECONDS = 1.0
-#: How long after their drain children may take to end, before they are killed.
+#: Time after the drain deadline before children are killed.
 _GRACE_SECONDS = 15.0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 
 
 @dataclass(slots=True)
 class _Place:
-    """A child, and after it the next one: they share memory, and inherit from each other."""
+    """A process slot. Its shared memory and crash records pass from each child to its replacement."""
 
     notes: list[Note]
     wills: list[Will] = field(default_factory=list)
@@ -66,11 +67,11 @@ class Supervisor:
     """Runs ``settings.processes`` children with ``settings.threads`` workers each.
 
     Args:
-        consumer: the handlers.
-        settings: see `consumer.settings.ConsumerSettings`.
-        look: the look for danger at the start, made by a child of its own; its exit code. Where settings are strict, nothing
-            is started before it has ended with 0.
-        metrics: counts the measurements of all, in the child that serves them.
+        consumer: The handlers.
+        settings: See `consumer.settings.ConsumerSettings`.
+        look: The startup check, run in its own child. Returns an exit code. In strict mode, workers start only after it
+            returns 0.
+        metrics: Aggregates all measurements, in the child that serves them.
     """
 
     def __init__(
@@ -87,22 +88,22 @@ class Supervisor:
         self._monitor: int | None = None
         self._monitor_due = 0.0
         self._looking: int | None = None
-        self._asked = 0  # how often we were asked to stop
+        self._asked = 0  # number of stop requests
         self._kill_at = float("inf")
         self._worst = 0
         self._wake = self._alive = (-1, -1)
 
     def run(self) -> int:
-        """Work until SIGTERM or SIGINT, or until a child says that none can work; a second signal kills them.
+        """Run until SIGTERM, SIGINT or a fatal error in a child. A second signal kills the children.
 
         Returns:
-            The worst exit code of a child that was not replaced; 128 and the signal's number for one that was killed.
+            The highest exit code among children that were not replaced; 128 plus the signal number for a killed child.
         """
-        schemas.head("consumer")  # read once, for all
+        schemas.head("consumer")  # cache it for all children
         gc.collect()
-        gc.freeze()  # or each child would copy what is only looked at to be found in use
+        gc.freeze()  # avoids copy-on-write during garbage collection in the children
         threads = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
-        if not all(name.startswith("Otel") for name in threads):  # OpenTelemetry's begin anew in each process
+        if not all(name.startswith("Otel") for name in threads):  # OpenTelemetry restarts its threads after a fork
             _log.warning(
                 "the consumer's module has started threads, which its processes will not have: start them in a handler",
                 extra={"action": "threads_before_fork"},
@@ -139,7 +140,7 @@ class Supervisor:
             _log.error("cannot start a process now: %s", error, extra={"action": "fork_failed"})
 
     def _fork(self, work: Callable[[Callable[[], None]], int]) -> int:
-        """A child that does this; it is given what lets signals through, once it has its ways with them."""
+        """Fork a child to run `work`, which receives a function to unblock signals once its handlers are installed."""
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
@@ -162,7 +163,7 @@ class Supervisor:
             code = work(lambda: (signal.pthread_sigmask(signal.SIG_SETMASK, before), None)[1])
         except BaseException as error:
             print_exception(error)
-        finally:  # not the parent's way to end: its atexit, its buffers
+        finally:  # skip the atexit handlers and buffers inherited from the parent
             with suppress(Exception):
                 flush()
                 logging.shutdown()
@@ -171,7 +172,7 @@ class Supervisor:
             os._exit(code)
 
     def _work(self, place: _Place, unblock: Callable[[], None]) -> int:
-        """What a child does."""
+        """Run the workers in a child and return its exit code."""
         settings = self._settings
         try:
             observer = self._forwarder.send if self._forwarder else None
@@ -196,7 +197,7 @@ class Supervisor:
         threading.Thread(target=wait, name="parent", daemon=True).start()
 
     def _see_to_monitor(self) -> None:
-        """Have a child serve health and metrics, if that is wanted and none does."""
+        """Start the health and metrics process if it is enabled and not running."""
         wanted = self._settings.http_port is not None and not self._asked
         if wanted and self._monitor is None and time.monotonic() >= self._monitor_due:
             self._monitor_due = time.monotonic() + _PAUSE_SECONDS
@@ -206,7 +207,7 @@ class Supervisor:
                 _log.error("health is not served for now: %s", error, extra={"action": "fork_failed"})
 
     def _serve(self, unblock: Callable[[], None]) -> int:
-        """What that child does, until the parent ends it, after all others."""
+        """Serve health and metrics until the parent kills this child, after all others have exited."""
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         unblock()
         self._end_with_parent(lambda: os._exit(0))
@@ -222,7 +223,7 @@ class Supervisor:
         return 0
 
     def _looked(self) -> bool:
-        """Have a child look for danger; whether we may start."""
+        """Run the startup check in a child. Return whether workers may start."""
 
         def look(unblock: Callable[[], None]) -> int:
             unblock()
@@ -243,7 +244,7 @@ class Supervisor:
         )
 
     def _wait(self) -> None:
-        """Wait for a signal, a child's end, or until something is due."""
+        """Wait for a signal, a child's exit or the next deadline."""
         now = time.monotonic()
         dues = [place.due for place in self._places if place.pid is None and not self._asked]
         timeout = max(0.0, min([*dues, self._kill_at, now + _LOOK_SECONDS]) - now)
@@ -255,7 +256,7 @@ class Supervisor:
             self._stop()
 
     def _stop(self) -> None:
-        """Ask the children to end; kill them if they were asked before."""
+        """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
         self._asked += 1
         self._kill_at = time.monotonic() + self._settings.drain_seconds + _GRACE_SECONDS
         pids = [place.pid for place in self._places] + [self._looking]
@@ -263,7 +264,7 @@ class Supervisor:
             os.kill(pid, signal.SIGTERM if self._asked == 1 else signal.SIGKILL)
 
     def _reap(self) -> None:
-        """See which children have ended, and what follows from it."""
+        """Reap exited children and handle their exit codes."""
         for pid, status in list(self._ended()):
             code = os.waitstatus_to_exitcode(status)
             place = next((place for place in self._places if place.pid == pid), None)
@@ -286,7 +287,7 @@ class Supervisor:
     def _ended(self) -> Iterator[tuple[int, int]]:
         children = (*(place.pid for place in self._places), self._looking, self._monitor)
         ours = [pid for pid in children if pid is not None]
-        if os.getpid() == 1:  # of a container: orphans are ours to reap
+        if os.getpid() == 1:  # a container's init process must reap orphans
             ours = [-1] * (len(ours) + 1)
         for pid in ours:
             with suppress(ChildProcessError):
@@ -315,10 +316,10 @@ class Supervisor:
 
     @staticmethod
     def _put_off(place: _Place) -> None:
-        """Let the next one begin at once, or after a pause if this one was of no use."""
+        """Schedule the replacement, with backoff if the child made no progress."""
         now = time.monotonic()
         useful = now - place.began >= _OF_USE_SECONDS or any(note.has_worked for note in place.notes)
-        useful = useful or any(will.explained for will in wills(place.notes))  # and it is counted
+        useful = useful or any(will.explained for will in wills(place.notes))  # counting a crash is progress
         place.pause = 0.0 if useful else min(max(_PAUSE_SECONDS, 2 * place.pause), _LONGEST_PAUSE_SECONDS)
         place.due = now + place.pause
 

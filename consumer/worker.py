@@ -1,7 +1,7 @@
-"""The loop of a consumer: read, process, acknowledge; take over what others left; drain on SIGTERM.
+"""The consumer loop: read, process, acknowledge, reclaim abandoned deliveries, and drain on SIGTERM.
 
-Nothing is acknowledged before its outcome is known. When PostgreSQL is away, the deliveries at hand are kept and run again;
-when Redis is away, what is processed is acknowledged later (or delivered again, and recognised by the ledger).
+A delivery is acknowledged only after its outcome is durable. If PostgreSQL is unavailable, fetched deliveries are kept
+and retried. If Redis is unavailable, processed deliveries are acknowledged later, or redelivered and deduplicated.
 """
 
 from __future__ import annotations
@@ -56,60 +56,60 @@ _log = logging.getLogger(__name__)
 _DAY = 86_400
 _PARTITION_SECONDS = 60.0
 _LANES_SECONDS = 10.0
-#: Rows of the ledger deleted at a time, once a minute, or after a pause while there are more.
+#: Ledger rows deleted per cleanup. It runs once a minute, or every _MORE_SECONDS while rows remain.
 _DELETED = 5000
 _MORE_SECONDS = 2.0
-#: And dead letters, each of which may have a megabyte.
+#: Dead letters deleted per cleanup; fewer, because each may be a megabyte.
 _DEAD_DELETED = 500
 _SIDE_SECONDS = 60.0
-#: How often it is looked for events whose handler is here now, and for how much is put aside and waits.
+#: Intervals for waking parked events that now have a handler, and for counting dead letters and retries.
 _WAKE_SECONDS = 5.0
 _TROUBLES_SECONDS = 5.0
-#: How often it is said again that the consumer is paused.
+#: Interval for repeating log messages about a paused consumer or an unreadable stream.
 _REMIND_SECONDS = 60.0
-#: How long before the oldest event that may come again rows of the ledger stay, for clocks that differ.
+#: Extra ledger retention before the oldest redeliverable event, to allow for clock skew.
 MARGIN_SECONDS = _DAY
-#: How often names are looked for that processes left in the group, and after how long idle they are taken for left.
+#: Interval for removing abandoned worker names from the group, and the idle time that marks them as abandoned.
 _NAMES_SECONDS = 60.0
 _LEFT_SECONDS = 3600.0
-#: How long a handler may take to end after its ``timeout_seconds``, before it stands still.
+#: Time after a handler's ``timeout_seconds`` before it counts as stalled.
 _INTERRUPTED_SECONDS = 5.0
-#: Until the next look at what dead workers have left: where a transaction holds it, and once more after all is settled.
+#: Delays before repeating crash recovery: while rows are locked, and for the final pass.
 _HELD_SECONDS, _AGAIN_SECONDS = 0.05, 1.0
 _PATIENCE_SECONDS = 2.0
-#: While there is other work, events that may end their process come no more often than this: each may cost a new process.
+#: Minimum interval between suspected poison messages while there is other work: each may cost a restart.
 _SUSPECTS_SECONDS = 5.0
-#: Pause between looks for events that have waited, while there is other work.
+#: Poll interval for due retries while there is other work.
 _LEASE_SECONDS = 0.25
-#: Beside smaller batches the next ones are not read.
+#: Prefetch only while processing a group larger than this.
 _AHEAD_OF = 100
-#: Longest wait in one read, so that a request to stop is noticed.
+#: Maximum blocking time per read, so that a stop request is noticed.
 _STOP_SECONDS = 1.0
-#: At most so many in one answer, whatever the last were like: each may have a megabyte.
+#: Maximum entries per stream in one reply, regardless of recent sizes: each may be a megabyte.
 _PAGE = 256
-#: Pause between looks for deliveries to take over, in durations of the last look: a server whose pending lists are long
-#: is busy with them for a fiftieth of the time at most.
+#: Delay between reclaim scans, as a multiple of the last scan's duration. It limits the load from long pending lists to
+#: about 2% of the server's time.
 _LOOK_PAUSE = 50.0
 
 
 class Worker:
-    """Runs one consumer in this thread.
+    """Runs one consumer in the calling thread.
 
     Args:
-        consumer: the handlers.
-        settings: see `consumer.settings.ConsumerSettings`.
-        transport: where to read; default: streams and queues at ``settings.redis_url``.
-        engine: SQLAlchemy engine over psycopg for the ledger and the handlers; default: ``settings.database_url``.
-        observer: gets the measurements of `outbox.telemetry`.
-        note: where it says what it is at.
-        wills: of those before it, which it settles first.
-        suspects: whether it runs events that may have ended their process.
+        consumer: The handlers.
+        settings: See `consumer.settings.ConsumerSettings`.
+        transport: The source of deliveries. Default: streams and queues at ``settings.redis_url``.
+        engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
+        observer: Receives the measurements of `outbox.telemetry`.
+        note: Shared memory for the worker's state.
+        wills: Crash records of previous workers, which are recovered first.
+        suspects: Whether to lease suspected poison messages.
 
     Attributes:
-        pulses: how it gets on, for `outbox.health`.
+        pulses: The worker's heartbeat, for `outbox.health`.
 
     Raises:
-        SettingsError: an address cannot be used.
+        SettingsError: A connection URL is invalid.
     """
 
     def __init__(
@@ -143,15 +143,15 @@ class Worker:
             max_overflow=1,
         )
         self._observe, self._observed = guarded(observer), observer is not None
-        # Who waits for a frozen process must not seem frozen himself.
+        # A worker that waits for a frozen process must not appear frozen itself.
         patience = min(_PATIENCE_SECONDS, settings.claim_seconds / 4)
         limits = Limits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds)
-        self._is_noted = note is not None  # nobody reads a private one
+        self._is_noted = note is not None  # a private note has no readers
         self._note, self._wills, self._lease_suspects = note or Note.private(), list(wills), suspects
         self._pulse = self._note.pulse
         self.pulses = {"worker-0": self._pulse}
         self._lease_suspects_due = time.monotonic() + _SUSPECTS_SECONDS
-        self._idle = False  # there was nothing new the last time
+        self._idle = False  # the last read was empty
         self._wills_due, self._wills_seen = 0.0, False
         self._processor = Processor(
             consumer,
@@ -171,20 +171,20 @@ class Worker:
         if not consumer.has_queues:
             self._streams += [side_stream(topic, consumer.name) for topic in consumer.topics]
         self._pace = Pace(settings.batch_size, len(self._streams), careful=bool(wills), jobs=consumer.has_queues)
-        self._is_more = False  # the last read brought all that was asked for
+        self._is_more = False  # the last read returned the full count
         self._ahead = Ahead()
-        self._has_applied = False  # anything at all
+        self._has_applied = False  # since startup
         self._recovery = Recovery(self._transport, consumer.name, self._name, settings.claim_seconds)
         self._claims = Claims(self._transport, consumer.name, self._name, settings.claim_seconds, self._held)
         self._stopping = Stop()
         self._closing, self._closed = threading.Lock(), False
-        self._usable: list[str] | None = None  # None: the groups are to be made
+        self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self._pooling_checked = False
-        self._opened = False  # our name may be in them
-        self._away = False  # Redis did not answer the last time
-        self._at_hand: list[Delivery] = []  # what is in work among it
+        self._opened = False  # this worker's name may be registered in the groups
+        self._away = False  # Redis was unavailable in the last iteration
+        self._at_hand: list[Delivery] = []  # fetched deliveries, including _in_work
         self._in_work: list[Delivery] = []
-        self._suspects: list[Delivery] = []  # run alone, after all others; counted as delivered when they are run
+        self._suspects: list[Delivery] = []  # run last, in isolation; counted as delivered only then
         self._suspects_due = 0.0
         self._suspect_ran = False
         self._unacknowledged: list[Item] = []
@@ -195,9 +195,9 @@ class Worker:
         self._partitions_due = self._note.upkeep_due
         self._forget_due = self._names_due = self._partitions_due
         self._lanes_due = 0.0
-        self._unread: dict[str, float] = {}  # streams that cannot be read, and when that is said again
+        self._unread: dict[str, float] = {}  # unreadable streams, with the time of the next warning
         self._lease_due = 0.0
-        # The lease must outlive a handler that nothing can end, or nobody could write down that it failed.
+        # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
         longest = consumer.longest_timeout_seconds
         self._lease_seconds = settings.claim_seconds + (2 * longest + 10 if longest else 0)
         self._wake_due = 0.0
@@ -208,12 +208,12 @@ class Worker:
     # --- running ---
 
     def run(self) -> None:
-        """Consume until `stop` is called; backs off while PostgreSQL or Redis fails, and goes on when they do.
+        """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
 
         Raises:
-            SchemaError: the tables are missing or of another revision.
-            SettingsError: the relay spreads a topic over another number of lanes, or the engine commits by itself; or a
-                pooler is in statement mode, or mixes up prepared statements.
+            SchemaError: The tables are missing or at another revision.
+            SettingsError: A lane count differs from the relay's, the engine uses autocommit, or a pooler is in
+                statement mode or shares prepared statements between clients.
         """
         self._refuse_fork()
         self._pulse.begin()
@@ -241,14 +241,14 @@ class Worker:
             raise SettingsError("a Worker made before a fork cannot be used after it: make one in each process")
 
     def stop(self) -> None:
-        """Let the handler at work return, commit, hand back what has not started, and return from `run`; safe in a signal
-        handler."""
+        """Make `run` finish the current transaction, release unstarted deliveries and return. Signal-safe."""
         self._pulse.stops()
         self._stopping.set()
 
     def hand_back_unstarted(self) -> None:
-        """Let others have at once what is not in work; by another thread than `run`'s, after `stop`. Once the worker closes it has
-        done that itself.
+        """Release the deliveries outside the current group. Call from another thread, after `stop`.
+
+        Does nothing after `close`, which releases them itself.
 
         Raises:
             TransportError: Redis failed.
@@ -260,8 +260,9 @@ class Worker:
                 self._give_back([d for d in self._holding() if id(d) not in working])
 
     def abandon(self) -> None:
-        """Roll back the transaction at work, and let others have everything as if it had not been delivered. For the end of the
-        process; by another thread than `run`'s.
+        """Roll back the open transaction and release all deliveries without counting them.
+
+        Call from another thread, before the process exits. Events already committed are deduplicated on redelivery.
 
         Raises:
             TransportError: Redis failed.
@@ -272,17 +273,17 @@ class Worker:
         self._give_back(self._holding())
 
     def close(self) -> None:
-        """Hand back what is at hand and close the connections; those of a process that has forked this one stay."""
+        """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
         if os.getpid() != self._process_id:
             return
         self._claims.close()
         self._processor.reporter.summarize(immediately=True)
         try:
-            if not self._away:  # or the end would wait for one more time-out
+            if not self._away:  # avoids another timeout during shutdown
                 self._hand_back()
         except (TransportError, DatabaseUnavailable) as error:
             _log.warning("could not hand back deliveries, others take them over later: %s", error)
-        with self._closing:  # not while another thread is at it
+        with self._closing:  # wait for a concurrent hand_back_unstarted
             self._closed = True
         self._transport.close()
         close_thread()
@@ -290,14 +291,14 @@ class Worker:
             self._engine.dispose()
 
     def _hand_back(self) -> None:
-        """Leave nothing behind: acknowledgements, deliveries that have not started, our name."""
+        """Acknowledge finished deliveries, release the rest, and leave the consumer groups."""
         self._acknowledge()
         self._give_back(self._holding())
         if self._opened:
             self._forget_names([self._name])
 
     def _holding(self) -> list[Delivery]:
-        """All that is pending at us, or leased to us, with what is being read."""
+        """Return this worker's fetched and leased deliveries, waiting for any prefetch."""
         return [*self._at_hand, *self._suspects, *self._ahead.wait()]
 
     def _give_back(self, deliveries: Sequence[Delivery]) -> None:
@@ -308,18 +309,18 @@ class Worker:
                 self._processor.release(waiting)
 
     def _held(self) -> list[Delivery]:
-        """What is renewed. Once we are to stop, that is what is in work: the rest goes back."""
+        """Return the deliveries to renew. During shutdown that is only the current group; the rest are released."""
         return _of_streams(
             self._in_work if self._stopping.is_set() else [*self._at_hand, *self._suspects, *self._ahead.held]
         )
 
     def _failed(self, error: BaseException) -> None:
         self._pulse.waits(reason(error))
-        # The next round asks both servers: one that only read from Redis, and found nothing, would seem to end PostgreSQL's outage.
+        # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._usable, self._troubles_due = None, 0.0
 
     def _beat(self) -> None:
-        """Say that a round has ended: with all streams, or without those that cannot be read."""
+        """Update the heartbeat after an iteration, reporting any unreadable streams."""
         if self._unread:
             self._pulse.step()
             self._pulse.waits(f"cannot read {', '.join(self._unread)}")
@@ -327,7 +328,7 @@ class Worker:
             self._pulse.beat()
 
     def _starting(self, items: Sequence[Item]) -> None:
-        """Say which handler is about to be called, and with what; with nothing: it was the last."""
+        """Record the start of a handler call, or its end if `items` is empty."""
         if self._is_noted:
             self._note.running([item.delivery for item in items])
         self._pace.calls(items)
@@ -338,21 +339,22 @@ class Worker:
             self._pulse.out()
 
     def _progress(self) -> None:
-        """Say within a round that it goes on: something of the batch was started, and is over."""
+        """Record progress after each transaction."""
         self._pulse.step()
         self._pace.has_run()
 
-    # --- one round ---
+    # --- one iteration ---
 
     def run_once(self) -> Counter[Outcome]:
-        """One batch: what is at hand from a round before, else what others left and what is new by turns; counts by outcome.
+        """Process one group of deliveries and return the counts by outcome.
 
-        Waits for at most ``block_seconds`` when there is nothing.
+        Previously fetched deliveries come first; otherwise new ones alternate with reclaimed ones and retries. Blocks
+        for at most ``block_seconds`` when idle.
 
         Raises:
             TransportError: Redis failed.
-            DatabaseUnavailable: PostgreSQL failed; the deliveries are kept for the next round.
-            SchemaError, SettingsError: see `run`.
+            DatabaseUnavailable: PostgreSQL failed; the deliveries are kept for the next call.
+            SchemaError, SettingsError: See `run`.
         """
         self._refuse_fork()
         try:
@@ -380,8 +382,10 @@ class Worker:
         return self._process()
 
     def _reclaim(self) -> None:
-        """Look for jobs that the dead have left, in every queue; also who is paused or cannot use his own does. That it fails
-        is no reason not to try the rest: other servers may be there."""
+        """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.
+
+        A failure does not abort the iteration, because other servers may be available.
+        """
         try:
             self._transport.reclaim_when_due()
         except TransportError as error:
@@ -389,11 +393,10 @@ class Worker:
             self._away = self._stopping.is_set() and isinstance(error, TransportUnavailable)
 
     def _next(self) -> list[Delivery]:
-        """What is new, what others left, or what has waited, by turns: after a page of one come the others, so that none has to
-        wait for it.
+        """Fetch new, reclaimed and due deliveries in rotation, one page at a time, so that none starves.
 
-        A suspect comes when there is nothing else; if there always is, it waits for half the time after which others would
-        take it over, and then takes turns."""
+        Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
+        """
         if self._suspects and not self._suspect_ran and time.monotonic() >= self._suspects_due:
             return self._suspect()
         self._suspect_ran = False
@@ -410,9 +413,9 @@ class Worker:
         return found or self._suspect()
 
     def _set_aside(self, found: list[Delivery]) -> list[Delivery]:
-        """Keep the suspects for later, as if they had not been delivered yet; returns the others.
+        """Defer suspected poison messages without counting their delivery, and return the other deliveries.
 
-        The most often delivered one comes last: the others may have been its neighbours.
+        The highest delivery count runs last, because the others may only have been fetched with that event.
         """
         suspects = sorted((d for d in found if d.count > SUSPECT_AFTER), key=lambda delivery: delivery.count)
         if suspects:
@@ -423,7 +426,7 @@ class Worker:
         return [delivery for delivery in found if delivery.count <= SUSPECT_AFTER]
 
     def _suspect(self) -> list[Delivery]:
-        """The next suspect that nobody has taken over, counted as delivered from now on."""
+        """Return the next suspected poison message that this worker still owns, and count its delivery."""
         self._suspect_ran = True
         while self._suspects:
             ours = self._transport.recount(self._consumer.name, self._name, self._suspects[:1])
@@ -453,11 +456,11 @@ class Worker:
         self._at_hand = left + rest
         self._unacknowledged = [item for item in read if item.outcome not in (None, HELD)]
         for item in items:
-            if item.failure:  # it is written down, and told
+            if item.failure:  # already stored and logged
                 clear_tracebacks(item.failure.error)
         counts = Counter(item.outcome for item in items if item.outcome is not None)
         seconds = time.monotonic() - started
-        if counts[APPLIED] and not self._has_applied:  # that it works is said once
+        if counts[APPLIED] and not self._has_applied:  # log only the first success
             self._has_applied = True
             _log.info(
                 "consumer %s has applied the first events since its start: %d", self._consumer.name, counts[APPLIED],
@@ -472,12 +475,12 @@ class Worker:
         )  # fmt: skip
         self._acknowledge()
         held = [item.delivery for item in items if item.outcome is HELD]
-        # What was held is as it was, or it would be a suspect one day.
+        # Do not count held deliveries, or they would eventually be treated as poison messages.
         if again := [replace(d, count=d.count - 1) for d in _of_streams(held) if d.count > 1]:
             self._transport.recount(self._consumer.name, self._name, again)
         if leased := [d for d in held if isinstance(d, Waiting)]:
             self._processor.release(leased)
-            self._lease_due = time.monotonic() + self._settings.check_seconds  # or they would be tried without a pause
+            self._lease_due = time.monotonic() + self._settings.check_seconds  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:
             soon = time.monotonic() + (0.0 if self._idle else _LEASE_SECONDS)
             self._lease_due, self._troubles_due = min(self._lease_due, soon), min(self._troubles_due, soon)
@@ -485,20 +488,20 @@ class Worker:
             self._troubles_due = 0.0
         if self._consumer.has_queues:
             tell_ended(self._transport, [item for item in items if item.waiting])
-            if overrun and counts and not self._stopping.is_set():  # one that took long has kept these waiting
+            if overrun and counts and not self._stopping.is_set():  # a slow job has delayed the rest
                 left, self._at_hand = self._at_hand, []
                 self._give_back(left)
         return counts
 
     def _acknowledge(self) -> None:
-        """Let Redis forget what is done, and of jobs say how they ended."""
+        """Acknowledge finished deliveries, including the final status of jobs."""
         if items := self._unacknowledged:
             settled = [[item.settled for item in items]] if self._consumer.has_queues else []
             self._transport.ack(self._consumer.name, [item.delivery for item in items], *settled)
         self._unacknowledged = []
 
     def _enough(self) -> bool:
-        """Whether no more of a batch is to be started."""
+        """Return whether to stop starting deliveries from the current group."""
         return self._stopping.is_set() or self._pace.is_overrun
 
     def _prepare(self) -> None:
@@ -510,7 +513,7 @@ class Worker:
             self._open()
         elif time.monotonic() >= self._lanes_due:
             self._check_lanes()
-        if time.monotonic() >= self._forget_due:  # not before our settings are checked
+        if time.monotonic() >= self._forget_due:  # only after the settings are validated
             more = self._look_after_retention()
             self._forget_due = time.monotonic() + _MORE_SECONDS if more else self._partitions_due
         if time.monotonic() >= self._names_due:
@@ -522,8 +525,10 @@ class Worker:
             self._settle_wills()
 
     def _settle_wills(self) -> None:
-        """Say what those before us died of, and go on with what they had; and look once more, since Redis may have delivered
-        to them before it knew that they were gone."""
+        """Record previous workers' crashes and take over their deliveries.
+
+        A second pass follows, because Redis may have delivered to them before it noticed the disconnect.
+        """
         held = 0
         for will in self._wills:
             estate = Estate()
@@ -542,7 +547,7 @@ class Worker:
             self._wills, self._wills_seen = [Will(will.name) for will in self._wills if not self._wills_seen], True
 
     def _open(self) -> None:
-        """Make the groups where they are missing, and see which streams can be used and that the lanes agree."""
+        """Create missing consumer groups, find the usable streams, and check the lane counts."""
         unusable = self._transport.open(self._consumer.name, self._streams)
         self._opened = True
         told, now = self._unread, time.monotonic()
@@ -560,10 +565,10 @@ class Worker:
         self._check_lanes()
 
     def _check_lanes(self) -> None:
-        """See that the relay spreads each topic over as many lanes as are read here; it may come after us.
+        """Check each topic's lane count against the relay's. Runs periodically, since the relay may start later.
 
         Raises:
-            SettingsError: it does not.
+            SettingsError: The counts differ.
         """
         self._lanes_due = time.monotonic() + _LANES_SECONDS
         for topic in self._consumer.topics:
@@ -582,10 +587,10 @@ class Worker:
                     )
 
     def _check_retention(self, info: StreamInfo) -> None:
-        """See that the ledger remembers longer than an event can come again: from the outbox, and then in the stream.
+        """Check that ledger retention covers an event's time in the outbox plus its time in the stream.
 
         Raises:
-            SettingsError: it does not.
+            SettingsError: The retention is too short.
         """
         needed = info.remember_seconds
         if needed is not None and self._settings.ledger_retention_days * _DAY < needed:
@@ -597,7 +602,7 @@ class Worker:
             )
 
     def _forget_names(self, names: Sequence[str] = ()) -> None:
-        """Remove names from the group that crashed processes left, and `names`; such as have pending deliveries stay."""
+        """Remove `names` and abandoned worker names from the group, unless they have pending deliveries."""
         for stream in self._streams:
             try:
                 self._transport.forget_consumers(self._consumer.name, stream, _LEFT_SECONDS, names)
@@ -625,11 +630,11 @@ class Worker:
         return found
 
     def _claim_others(self) -> list[Delivery]:
-        """What others left, but for the suspects among it; none while there are suspects."""
+        """Reclaim abandoned deliveries, deferring suspected poison messages. Does nothing while any are deferred."""
         return [] if self._suspects or self._too_many_waiting else self._set_aside(self._claim())
 
     def _lease(self) -> list[Delivery]:
-        """What has waited in the database, and is due."""
+        """Lease due events from PostgreSQL."""
         if time.monotonic() >= self._wake_due:
             self._wake_due = time.monotonic() + _WAKE_SECONDS
             self._processor.wake()
@@ -643,14 +648,14 @@ class Worker:
                 self._lease_suspects_due = time.monotonic() + _SUSPECTS_SECONDS
         if not found:
             now, most = time.monotonic(), self._settings.check_seconds
-            later = self._check_due if now < self._check_due <= now + most else now + most  # one wait for both
+            later = self._check_due if now < self._check_due <= now + most else now + most  # share one wake-up
             self._lease_due = later if seconds is None else min(later, now + max(seconds, 0.0))
-        elif not self._idle and len(found) < self._pace.count:  # what is due meanwhile comes in one go
+        elif not self._idle and len(found) < self._pace.count:  # let due events accumulate
             self._lease_due = time.monotonic() + min(self._settings.check_seconds, _LEASE_SECONDS)
         return list(found)
 
     def _paused(self) -> bool:
-        """Whether so much is put aside that nothing is tried for now; also sees whether so much waits that nothing is read."""
+        """Return whether the dead letter limit pauses processing. Also check the retry limit, which pauses reading."""
         settings = self._settings
         if time.monotonic() >= self._troubles_due:
             self._troubles_due = time.monotonic() + _TROUBLES_SECONDS
@@ -685,12 +690,14 @@ class Worker:
             _log.warning("consumer %s goes on", name, extra={"action": "paused", "reason": None})
 
     def _read(self) -> list[Delivery]:
-        """What is new; waits for it until something else is due. What is due already does not wait at all: servers look at what
-        they let wait ten times a second only."""
+        """Read new deliveries, blocking until other work is due.
+
+        If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
+        """
         if self._usable is None:
             return []
         due = min(self._lease_due, self._wake_due, self._troubles_due)
-        if not self._too_many_waiting:  # else nothing is taken over either
+        if not self._too_many_waiting:  # otherwise reclaiming is paused too
             due = min(0.0 if self._suspects else self._check_due, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max(0.0, due - time.monotonic()))
         if self._too_many_waiting:
@@ -708,13 +715,13 @@ class Worker:
             return []
 
     def _read_ahead(self, batch: int, rest: int) -> None:
-        """Read the next deliveries meanwhile, where they will not wait for long: there are more, and they go quickly."""
+        """Prefetch if there is a backlog and processing is fast enough that the deliveries will not wait long."""
         if self._is_more and not rest and batch > _AHEAD_OF and self._usable and not self._consumer.has_queues:
             streams, count = list(self._usable), self._pace.count
             self._ahead.begin(lambda: self._read_pages(streams, count, 0))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
-        """From each as many as are to be had at once; where that is few, and they are queues, from one at a time, by turns."""
+        """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
         read, name = self._transport.read, self._consumer.name
         if self._consumer.has_queues and self._pace.count < len(streams):
             for _ in streams:
@@ -724,7 +731,7 @@ class Worker:
         return self._read_pages(streams, self._pace.count, wait)
 
     def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
-        """From each stream at most `count`, a page at a time; ends early where that is much."""
+        """Read up to `count` deliveries per stream in pages, stopping after READ_BYTES."""
         found, size = list[Delivery](), 0
         while count > 0:
             try:
@@ -732,8 +739,8 @@ class Worker:
             except (TransportError, GroupLost, StreamUnusable):
                 if not found:
                     raise
-                break  # what was read is ours; the next read meets the error
-            decode_ahead(page)  # while it is still in the processor's cache, and another thread waits for PostgreSQL
+                break  # keep the claimed deliveries; the next read handles the error
+            decode_ahead(page)  # while it is in the CPU cache and another thread waits for PostgreSQL
             found += page
             size += bytes_of(page)
             if len(page) < min(count, _PAGE) or size > READ_BYTES:
@@ -745,7 +752,7 @@ class Worker:
         try:
             with schemas.refusing_statement_pooling(), self._engine.connect() as connection:
                 driver_connection(connection)
-                connection.invalidate()  # a new one, in which no handler has set anything
+                connection.invalidate()  # reconnect to discard handlers' session settings
                 connection = connection.execution_options(isolation_level="AUTOCOMMIT")
                 raw = connection.connection.driver_connection
                 assert isinstance(raw, psycopg.Connection)
@@ -767,10 +774,10 @@ class Worker:
             )  # fmt: skip
 
     def _check_prepared(self, raw: psycopg.Connection[Any]) -> None:
-        """See that our engine's prepared statements are ours alone.
+        """Check that the engine's prepared statements are private to it.
 
         Raises:
-            SettingsError: they are not.
+            SettingsError: A pooler shares them between clients.
         """
         if raw.prepare_threshold is not None and schemas.shares_prepared(raw):
             raise SettingsError(
@@ -781,11 +788,12 @@ class Worker:
         self._pooling_checked = True
 
     def _look_after_retention(self) -> bool:
-        """Say what we need the ledger to remember, and forget what no consumer needs any longer. While no stream says what
-        its outbox still has and may publish again, nothing is forgotten. Returns whether there may be more to forget.
+        """Record this consumer's retention requirements and purge expired rows. Return whether more may remain.
+
+        Nothing is purged unless a stream reports the oldest event that its outbox can republish.
 
         Raises:
-            SettingsError: see `_check_retention`; nothing is said or forgotten then.
+            SettingsError: See `_check_retention`. Nothing is recorded or purged.
         """
         left = {topic: self._left_by_relay(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in left.items()}
@@ -803,8 +811,7 @@ class Worker:
         return more
 
     def _welcome(self, topics: Iterable[str]) -> None:
-        """Say where a consumer begins that reads these topics for the first time: what every other one had done by then may have
-        left the stream."""
+        """Log the starting point for new topics, since events that all other groups finished may have been trimmed."""
         for topic in topics:
             with contextlib.suppress(TransportError):
                 streams = streams_of(topic, self._settings.lanes.get(topic, 1))
@@ -817,8 +824,10 @@ class Worker:
                 )  # fmt: skip
 
     def _left_by_relay(self, topic: str) -> StreamInfo:
-        """What the relay left about the age of the topic's events, in the lane where that is the oldest: each is trimmed by
-        itself, or is not. Nothing: no relay has said it, or not of every lane that it publishes to."""
+        """Return the relay's metadata for the lane with the oldest events; lanes are trimmed independently.
+
+        The result is empty unless the relay has reported an age for every lane that it publishes to.
+        """
         left, unknown = list[StreamInfo](), False
         for stream in streams_of(topic, self._settings.lanes.get(topic, 1)):
             try:
@@ -834,7 +843,7 @@ class Worker:
         return min(left, key=lambda info: info.oldest or 0, default=StreamInfo(None))
 
     def _forget_old(self, raw: psycopg.Connection[Any]) -> bool:
-        """Forget what no consumer of the schema needs any longer; a bounded amount of work. Returns whether there may be more."""
+        """Purge a bounded amount of data that no consumer in the schema needs. Return whether more may remain."""
         letters, days = 0, self._settings.dead_letter_retention_days
         try:
             before = self._ledger.needed_since(raw, MARGIN_SECONDS)
@@ -852,7 +861,7 @@ class Worker:
         return rows >= _DELETED or letters >= _DEAD_DELETED
 
     def _trim_side_streams(self) -> None:
-        """What was published again for us alone is ours to trim."""
+        """Trim this consumer's replay streams, which are its own responsibility."""
         for topic in self._consumer.topics:
             with contextlib.suppress(TransportError):
                 self._transport.inspect(side_stream(topic, self._consumer.name), keep_seconds=_SIDE_SECONDS)
@@ -864,8 +873,7 @@ def _prepare_threshold(settings: ConsumerSettings) -> int | Literal["direct"] | 
 
 
 def _ages(items: Iterable[Item]) -> Iterator[float]:
-    """Seconds since each event that was applied was recorded, by the instant in its UUIDv7 (others tell none), or since the job
-    was to run."""
+    """Yield the seconds since each applied event was recorded or each job was due. Skips IDs other than UUIDv7."""
     now = time.time()
     for item in items:
         if item.outcome is APPLIED and item.event:
@@ -876,7 +884,7 @@ def _ages(items: Iterable[Item]) -> Iterator[float]:
 
 
 def _of_streams(deliveries: Iterable[Delivery]) -> list[Delivery]:
-    """Those that are pending in Redis; what is leased in PostgreSQL is not."""
+    """Return the deliveries pending in Redis, excluding those leased from PostgreSQL."""
     return [delivery for delivery in deliveries if not isinstance(delivery, Waiting)]
 
 

@@ -1,17 +1,19 @@
-"""A time limit for work of a handler in this thread.
+"""Enforce handler timeouts.
 
-When the time is over, another thread interrupts the work, by every way there is: it has PostgreSQL cancel the statement at
-work, cancels the task of an async handler, and raises `_TimeUp` in Python code. What stays in C code for ever (a socket
-without a time-out, say) cannot be interrupted; then `overdue` is called, and decides.
+At the deadline, a watchdog thread cancels the running PostgreSQL statement, cancels an async handler's task, and raises
+`_TimeUp` in the worker thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the `overdue`
+callback handles that case.
 
-That exception may strike between any two steps of Python code, so three things must be seen to. It must never strike after the
-work: who comes first, the end or the time, is decided in one step (`dict.setdefault`); if it is the time, `Watch.run` does not
-return before the other thread lets go, and then takes back what has not struck. And it must leave nothing half done that outlives the work: where a thread is taking or giving back a
-lock, or within the database driver, SQLAlchemy, asyncio or an import, it waits until that is done. A thread is at rest while
-we look where it is, and until the exception is sent, as long as we hold the interpreter's lock; we may lose it in between on a
-busy machine, seldom. Half a statement costs the connection then, no more; the locks of `logging`, which every thread needs,
-are given back in any case. And Python throws it away where it strikes a finalizer or a callback of the garbage collector: it
-waits for the end of a ``__del__``, and strikes again while the work goes on.
+`_TimeUp` can arrive between any two bytecode instructions, which requires three precautions:
+
+* It must never arrive after the call. An atomic `dict.setdefault` decides whether completion or the timeout came first.
+  After a timeout, `Watch.run` waits for the watchdog to finish and clears any pending exception.
+* It must not corrupt state that outlives the call. It is deferred during lock operations and imports, and inside the
+  driver, SQLAlchemy and asyncio. The GIL keeps the worker suspended between that check and the raise, but a busy
+  machine may rarely switch threads there. An interrupted statement then costs only the connection, and the `logging`
+  locks, which all threads need, are always released.
+* Python discards exceptions in finalizers and garbage collector callbacks. It is therefore deferred during ``__del__``,
+  and raised again while the call continues.
 """
 
 from __future__ import annotations
@@ -40,25 +42,25 @@ from outbox.errors import HandlerTimeout
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-#: How often the work is interrupted again, as long as it goes on.
+#: Interval between attempts to interrupt the handler.
 _TICK_SECONDS = 0.02
-#: When the exception is raised again, unless the work is tidying up because of it: it may have been thrown away.
+#: Delay before raising again, in case the exception was discarded. Skipped while it is being handled.
 _AGAIN_SECONDS = 1.0
-#: How often the worker's thread looks whether it is left alone.
+#: Poll interval while the worker waits for the watchdog to finish.
 _LET_GO_SECONDS = 0.001
-#: How long PostgreSQL may take to hear that it is to cancel a statement.
+#: Timeout for a PostgreSQL cancel request.
 _CANCEL_SECONDS = 2.0
-#: How long a handler may take to end after its time, at least.
+#: Minimum time for a handler to exit after its deadline.
 _GRACE_SECONDS = 5.0
-#: How many exceptions that led to another are looked at.
+#: Maximum depth searched in an exception chain.
 _CHAIN = 100
-#: Until then a garbage collection within what looks at other threads may lock up the whole process
+#: In these versions, garbage collection while inspecting other threads can deadlock the process
 #: (https://github.com/python/cpython/issues/106883).
 _LOCKS_UP = sys.version_info < (3, 11, 9)
 _looking = threading.Lock()
-if _LOCKS_UP:  # nor may a fork come in between
+if _LOCKS_UP:  # do not fork during an inspection either
     os.register_at_fork(before=_looking.acquire, after_in_parent=_looking.release, after_in_child=_looking.release)
-#: Where no exception may come from nowhere: code that would be left half done.
+#: Code that an asynchronous exception could leave in an inconsistent state.
 _DELICATE_FILES = (
     __file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
@@ -72,19 +74,18 @@ _DELICATE_FUNCTIONS = frozenset(
 
 
 class _TimeUp(BaseException):
-    """Raised in the handler's thread when its time is over; not an Exception, so that few catch it."""
+    """Raised in the handler's thread on timeout. It bypasses ``except Exception``."""
 
 
 @dataclass(slots=True)
 class _Limit:
-    """One piece of work and its time.
+    """The timeout state of one call.
 
     Attributes:
-        due: when its time is over, by `time.monotonic`.
-        verdict: has ``first``: who was first, the worker's thread with its end or the other with its time. Whoever finds
-            himself second there leaves the word to the first.
-        ended: the work goes on no more; said by the worker's thread.
-        let_go: nothing more is done to the work; said by the other thread.
+        due: The deadline, by `time.monotonic`.
+        verdict: Its ``first`` key holds the winner of the race: ``end`` (the worker) or ``time`` (the watchdog).
+        ended: Set by the worker when the call has finished.
+        let_go: Set by the watchdog when it has stopped interrupting.
     """
 
     seconds: float
@@ -98,14 +99,13 @@ class _Limit:
 
 
 class Watch:
-    """Runs work in the thread that makes it, each for so long; the thread beside it is started when it is needed first."""
+    """Runs calls with a timeout in the thread that created it. The watchdog thread starts on first use."""
 
     def __init__(self) -> None:
         self._worker = threading.get_ident()
         self._thread: threading.Thread | None = None
         self._limit: _Limit | None = None
-        # The other thread sleeps until the time of a limit that it has seen is over, and then looks for the next: to set
-        # a limit need not wake it, unless it comes before that.
+        # The watchdog sleeps until the last deadline it saw, so only an earlier deadline needs to wake it.
         self._wakes_at = math.inf
         self._wake: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
@@ -117,23 +117,23 @@ class Watch:
         time_up: Callable[[], object],
         overdue: Callable[[], object],
     ) -> T:
-        """The result of work.
+        """Call `work` and return its result.
 
         Args:
-            seconds: how long it may take.
-            raw: the connection that it works on.
-            time_up: called from another thread when the time is over, to end what is no Python code.
-            overdue: called from another thread if the work goes on all the same, for as long again and 5 s at least.
+            seconds: The timeout.
+            raw: The connection that `work` uses.
+            time_up: Called by the watchdog at the deadline, to cancel work that `_TimeUp` cannot reach.
+            overdue: Called by the watchdog if `work` continues for another `seconds` (at least 5).
 
         Raises:
-            HandlerTimeout: it took too long, whatever it then returned or raised.
-            BaseException: what it raised.
+            HandlerTimeout: The deadline passed, regardless of what `work` then returned or raised.
+            BaseException: Any exception from `work`.
         """
-        if self._thread is None or not self._thread.is_alive():  # none yet; or this is a fork
+        if self._thread is None or not self._thread.is_alive():  # first use, or after a fork
             self._thread = threading.Thread(target=self._watched, name="time limits of handlers", daemon=True)
             self._thread.start()
         limit = _Limit(seconds, time.monotonic() + seconds, raw, time_up, overdue)
-        # _TimeUp may strike anywhere within the try, but seldom, and not after an _end that went through.
+        # _TimeUp can arrive anywhere in this block, but infrequently, and never after _end has completed.
         try:
             try:
                 self._limit = limit
@@ -155,13 +155,13 @@ class Watch:
         return result
 
     def close(self) -> None:
-        """End the other thread."""
+        """Stop the watchdog thread."""
         if self._thread is not None:
             self._wake.put(False)
             self._thread = None
 
     def _end(self, limit: _Limit) -> None:
-        """Say that the work has ended, and see that it is left alone from now on. Twice is as good as once."""
+        """Mark the call as finished and prevent further interruptions. Idempotent."""
         limit.ended = True
         self._limit = None
         if limit.verdict.setdefault("first", "end") == "time":
@@ -178,14 +178,14 @@ class Watch:
             except _TimeUp:
                 pass
 
-    # --- in the other thread ---
+    # --- watchdog thread --- ---
 
     def _watched(self) -> None:
         while True:
             limit = self._limit
             self._wakes_at = limit.due if limit else math.inf
             if self._limit is not limit:
-                continue  # it may have been set when it was not known yet when we wake
+                continue  # the worker may have compared its deadline with a stale _wakes_at
             pause = limit.due - time.monotonic() if limit else None
             if pause is None or pause > 0:
                 if not self._sleep(pause):
@@ -196,7 +196,7 @@ class Watch:
                     self._limit = None
 
     def _sleep(self, seconds: float | None) -> bool:
-        """Sleep for so long at most; False: the watch is closed."""
+        """Sleep for up to `seconds`. Return False if the watch was closed."""
         try:
             return self._wake.get(timeout=seconds)
         except queue.Empty:
@@ -209,7 +209,7 @@ class Watch:
             _guarded(limit.time_up)
             overdue_at, strike_at = time.monotonic() + max(limit.seconds, _GRACE_SECONDS), 0.0
             while not limit.ended:
-                time.sleep(0)  # we hold the interpreter's lock anew, for long enough
+                time.sleep(0)  # reacquire the GIL for a full switch interval
                 if time.monotonic() >= strike_at and self._strike():
                     strike_at = time.monotonic() + _AGAIN_SECONDS
                 _cancel_statement(limit.raw)
@@ -221,7 +221,7 @@ class Watch:
             limit.let_go = True
 
     def _strike(self) -> bool:
-        """Raise _TimeUp in the worker's thread if that does no harm there just now."""
+        """Raise _TimeUp in the worker thread if that is currently safe. Return whether it was raised."""
         frame = _looked_up(sys._current_frames).get(self._worker)
         if frame is None or _is_delicate(frame) or _is_tidying_up(self._worker):
             return False
@@ -241,17 +241,17 @@ def _timeout(limit: _Limit) -> HandlerTimeout:
 
 
 def _cancel_statement(raw: psycopg.Connection[Any]) -> None:
-    """Have PostgreSQL cancel the handler's statement; nothing of ours runs on the connection meanwhile."""
+    """Cancel the handler's statement. No ledger statement runs on the connection at this point."""
     try:
         # A Rehearsal may use another driver.
         if isinstance(raw, psycopg.Connection) and raw.info.transaction_status == TransactionStatus.ACTIVE:
             raw.cancel_safe(timeout=_CANCEL_SECONDS)
     except psycopg.Error:
-        pass  # the connection is lost: then the statement ends by that
+        pass  # losing the connection also ends the statement
 
 
 def _looked_up(look: Callable[[], T]) -> T:
-    """What `look` finds out about other threads; no garbage is collected meanwhile where that is dangerous."""
+    """Call `look` to inspect other threads, disabling garbage collection on Python versions that could deadlock."""
     if not _LOCKS_UP:
         return look()
     with _looking:
@@ -265,7 +265,7 @@ def _looked_up(look: Callable[[], T]) -> T:
 
 
 def _is_delicate(frame: FrameType) -> bool:
-    """Whether an exception that comes from nowhere could leave something half done where a thread is, or would be thrown away."""
+    """Return whether an asynchronous exception in this frame could corrupt state or be discarded."""
     if frame.f_code.co_name in _DELICATE_FUNCTIONS or frame.f_code.co_filename.startswith(_DELICATE_FILES):
         return True
     at: FrameType | None = frame
@@ -277,7 +277,7 @@ def _is_delicate(frame: FrameType) -> bool:
 def _is_tidying_up(thread: int) -> bool:
     """Whether a thread is in a ``finally`` or ``except`` block on account of _TimeUp."""
     active: Any = _looked_up(sys._current_exceptions).get(thread)
-    error = active[1] if isinstance(active, tuple) else active  # until Python 3.11
+    error = active[1] if isinstance(active, tuple) else active  # a tuple before Python 3.12
     for _ in range(_CHAIN):
         if error is None or isinstance(error, _TimeUp):
             break
@@ -286,9 +286,9 @@ def _is_tidying_up(thread: int) -> bool:
 
 
 def _give_back_logging() -> None:
-    """Give back the locks of logging that this thread has taken; handlers are called with none.
+    """Release the logging locks that this thread holds. It holds none when a handler call starts.
 
-    Logging's own list of its handlers lacks those that were there before `logging.config` was used, as by Django.
+    Loggers are searched too, because `logging.config`, which Django uses, clears logging's own handler list.
     """
     loggers = [
         logging.root,
@@ -303,6 +303,6 @@ def _give_back_logging() -> None:
 
 
 def _raise_in(thread: int, kind: type[BaseException] | None) -> None:
-    """Raise an exception in a thread when it next runs Python code; None: take back what has not been raised yet."""
+    """Raise an exception in a thread when it next runs Python code. None clears a pending exception."""
     wanted = ctypes.py_object(kind) if kind else None
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), wanted)

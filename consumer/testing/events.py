@@ -16,20 +16,20 @@ from outbox.envelope import (
 
 
 def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1) -> Envelope:
-    """The event as a handler receives it, for calling one directly: encoded, put on the wire, and decoded again.
+    """Encode and decode an event as in production, for calling a handler directly.
 
     Args:
-        payload_type: what the handler's annotation says, `Payment` of ``Envelope[Payment]``.
+        payload_type: The handler's payload type, such as `Payment` for ``Envelope[Payment]``.
 
     Raises:
-        PayloadMismatch: the payload is not of that type.
+        PayloadMismatch: The payload does not match that type.
     """
     received = decode(event.topic, stream_fields(event), delivery_count)
     return received if payload_type in (None, Any) else Payload(payload_type).typed(received)
 
 
 def stream_fields(event: Event) -> dict[bytes, bytes]:
-    """The event as an entry of a stream, as the relay would write it."""
+    """Return the stream entry that the relay would write for the event."""
     version = None if event.version is None else str(event.version)
     at = event.time or (None if event.id.version == 7 else datetime.now(UTC))  # as `outbox.record` does
     time = at and at.astimezone(UTC).isoformat()

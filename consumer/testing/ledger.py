@@ -27,7 +27,7 @@ class MemoryLedger:
         return {name: value.copy() for name, value in vars(self).items() if name != "_ids"}
 
     def wake_types(self, consumer: Consumer) -> list[int]:
-        """What waits for a handler that there is by now."""
+        """Return the row IDs of parked events whose type now has a handler."""
         return [
             number for number, wait in self.waits.items()
             if wait.reason == "no_handler" and wait.event and consumer.handler(wait.event.type)
@@ -42,7 +42,7 @@ class MemoryLedger:
         return {row.id for row in waiting} & self.waiting.keys()
 
     def retake(self, _: object, ids: Iterable[uuid.UUID], _patience: float) -> set[uuid.UUID]:
-        self.outcomes |= dict.fromkeys(ids, "applied")  # there is nobody else who could have done it
+        self.outcomes |= dict.fromkeys(ids, "applied")  # no other worker can have processed them
         return set(ids)
 
     def lock_versions(self, _: object, entities: Iterable[Entity], _patience: float) -> dict[Entity, int | None]:
@@ -79,4 +79,4 @@ class MemoryLedger:
             self.woken.discard(row.id)
 
     def bury(self, _: object, letters: Sequence[DeadLetter], _patience: float) -> None:
-        """They are in the result."""
+        """Do nothing: the `Result` collects dead letters."""

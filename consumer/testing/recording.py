@@ -56,15 +56,15 @@ def capture_events(target: sqlalchemy.Connection, recorded: list[Event]) -> Iter
 
 
 def _events(statement: sqlalchemy.Insert) -> Iterator[Event]:
-    """The events that the writer's statement inserts, where SQLAlchemy is to write it."""
-    values = statement.compile(dialect=postgresql.dialect()).params  # type: ignore[no-untyped-call]  # SQLAlchemy has no types there
+    """Yield the events in the writer's SQLAlchemy INSERT."""
+    values = statement.compile(dialect=postgresql.dialect()).params  # type: ignore[no-untyped-call]  # untyped API
     for n in itertools.takewhile(lambda n: f"event_id_m{n}" in values, itertools.count()):
         row = {name.removesuffix(f"_m{n}"): value for name, value in values.items() if name.endswith(f"_m{n}")}
         yield _event(row)
 
 
 def _event(row: dict[str, Any]) -> Event:
-    """The event that becomes this row of the outbox."""
+    """Reconstruct an event from its outbox row."""
     data, event_id, headers = row.pop("data"), row.pop("event_id"), dict(row.pop("headers") or {})
     payload = data if row["content_type"] else decode_json(data)
     if not is_queue(topic := row.pop("topic")):

@@ -28,13 +28,14 @@ _SEEDS = 2**32
 
 
 class Rehearsal:
-    """A consumer with a ledger in memory, which it keeps from one `deliver` to the next.
+    """Runs a consumer with an in-memory ledger that persists across `deliver` calls.
 
     Args:
-        consumer: the handlers to run.
-        session: makes what handlers get as their second argument, for each transaction anew or always the same: a SQLAlchemy
-            Session on any database (its transaction is committed or rolled back as in production), or a stand-in of yours.
-            Left out, they get None.
+        consumer: The handlers to run.
+        session: A factory called for each transaction; it may return the same object each time. If it returns a
+            SQLAlchemy Session, on any database, the handler runs on that Session's connection and is committed or
+            rolled back as in production. Any other object is passed as the handler's second argument. By default,
+            handlers receive None.
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
@@ -48,23 +49,23 @@ class Rehearsal:
     def deliver(
         self, *events: Event, times: int = 2, shuffled: bool = True, seed: int | None = None, strict: bool = True
     ) -> Result:
-        """Deliver events or jobs, and run again what waits from before and may be run now. A job that is to run later runs now.
+        """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
         Args:
-            times: how often each is delivered.
-            shuffled: in random order, in batches of random sizes; otherwise as they are given, in one batch.
-            seed: the seed that an earlier call printed, for its order.
-            strict: raise what a handler raises, and refuse events that cannot be applied. False: see what the result says.
+            times: Deliveries per event.
+            shuffled: Use a random order and random group sizes. Otherwise deliver one group in the given order.
+            seed: A seed printed by an earlier call, to reproduce its order.
+            strict: Raise for handler errors and events that cannot be applied. If False, inspect the result instead.
 
         Raises:
-            Exception: the first that a handler raised. Everything has been delivered by then.
-            AssertionError: an event was put aside, or nobody handles its type.
+            Exception: The first handler error, after all events have been delivered.
+            AssertionError: An event was dead-lettered or has no handler.
         """
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
         dice = random.Random(result.seed)
         left = [self._delivery(event) for _ in range(times) for event in events]
         if shuffled:
-            print(f"consumer.testing: the order is that of seed={result.seed}")  # pytest shows it where a test fails
+            print(f"consumer.testing: the order is that of seed={result.seed}")  # pytest shows it on failure
             dice.shuffle(left)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
         self._run_waiting(self._ledger.wake_types(self._consumer), tried := Counter[int]())
@@ -85,7 +86,7 @@ class Rehearsal:
         return Delivery(event.topic, str(self._receipts), stream_fields(event))
 
     def _run_waiting(self, woken: Iterable[int], tried: Counter[int]) -> None:
-        """Run what may be run, until it is done, waits for something else, or has failed often enough."""
+        """Retry runnable events until they finish, are parked or exhaust their attempts."""
         due = set(woken)
         while True:
             due |= self._ledger.woken

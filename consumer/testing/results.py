@@ -32,9 +32,9 @@ class Unfinished:
     """An event that was not applied.
 
     Attributes:
-        reason: as in ``dead_letters`` and ``message_failures``: ``rejected``, ``attempts``, ``no_key``, …; ``failed``,
-            ``no_handler``, ``gap``.
-        error: in words.
+        reason: As in ``dead_letters`` (``rejected``, ``attempts``, ``no_key``, …) or ``message_failures`` (``failed``,
+            ``no_handler``, ``gap``).
+        error: The error message.
     """
 
     event: Envelope
@@ -44,17 +44,17 @@ class Unfinished:
 
 @dataclass(slots=True)
 class Result:
-    """What became of the events of one `Rehearsal.deliver`, and of those that had waited.
+    """The results of one `Rehearsal.deliver` call, including events waiting from earlier calls.
 
     Attributes:
-        seed: what the order was drawn from.
-        deliveries: how many deliveries and tries ended how.
-        failures: every time that a handler failed.
-        dead: what was put aside.
-        waiting: what still waits: for a handler, for the versions before it, or for another try.
-        recorded: what handlers recorded with `outbox.record` through SQLAlchemy, in transactions that were committed; jobs as
-            `outbox.Job`.
-        returned: the results of jobs, by their ids.
+        seed: The random seed of the delivery order.
+        deliveries: Deliveries and retries, counted by outcome.
+        failures: Every handler failure.
+        dead: Dead-lettered events.
+        waiting: Events still waiting for a handler, an earlier version or a retry.
+        recorded: Events that handlers recorded with `outbox.record` through SQLAlchemy, in committed transactions. Jobs
+            appear as `outbox.Job`.
+        returned: Job results by job ID.
     """
 
     seed: int
@@ -68,17 +68,17 @@ class Result:
 
     @property
     def outcomes(self) -> Counter[str]:
-        """How many events ended how: ``{"applied": 2, "stale": 1}``."""
+        """Events counted by final outcome: ``{"applied": 2, "stale": 1}``."""
         return Counter(self._ended.values())
 
     def note(self, event: Envelope, outcome: str) -> None:
-        """A delivery of the event ended so."""
+        """Record the outcome of one delivery."""
         self.deliveries[outcome] += 1
         if outcome != "duplicate" or event.id not in self._ended:
             self._ended[event.id] = outcome
 
     def outcome(self, event: Event | Envelope) -> str | None:
-        """How the event ended: applied, stale, ignored, dead, retry or parked; None: as nothing in this call."""
+        """Return applied, duplicate, stale, ignored, dead, retry or parked; None if this call did not process it."""
         return self._ended.get(event.id)
 
 
@@ -113,6 +113,6 @@ def raise_failures(result: Result) -> None:
         raise failure.error
     for some, what in ((result.dead, "was put aside"), (result.waiting, "waits")):
         for each in some:
-            if each.reason != "gap" and result.outcome(each.event):  # or it waits from an earlier call
+            if each.reason != "gap" and result.outcome(each.event):  # skip events left from earlier calls
                 error = f" ({each.error})" if each.error else ""
                 raise AssertionError(f"{each.event.type} {each.event.id} {what}: {each.reason}{error}; {hint}")

@@ -169,7 +169,7 @@ def test_help_is_folded_where_the_terminal_ends_and_not_where_the_source_does() 
         [sys.executable, "-m", "consumer", "run", "--help"],
         capture_output=True, text=True, check=True, cwd=ROOT, env=os.environ | {"COLUMNS": "160"},
     )  # fmt: skip
-    assert "and was handed back. 78: with --strict" in done.stdout
+    assert "timed out and unfinished deliveries were released." in done.stdout
 
 
 @pytest.mark.parametrize(("module", "heading"), [("soak", "Soak test"), ("fire", "Job crash test")])
