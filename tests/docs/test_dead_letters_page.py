@@ -6,15 +6,16 @@ import re
 from pathlib import Path
 
 from consumer.dead_cli import REASONS
+from consumer.processing.outcomes import CRASH_REASONS
 
 ROOT = Path(__file__).parents[2]
-#: A letter that is written, an event that failed for good, and one that waits for something else; all by name, but for two.
-WRITTEN = re.compile(r'_letter\(item, "(\w+)"|\breason = "(\w+)"|_park\(item, "(\w+)"')
-COMPOSED = {"no_key", "no_version"}
+#: Reasons that appear as literals in the source.
+WRITTEN = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
+COMPOSED = {"no_key", "no_version", *CRASH_REASONS.values()}
 
 
 def test_every_reason_is_explained() -> None:
-    sources = "".join((ROOT / "consumer" / name).read_text() for name in ("process.py", "work.py"))
+    sources = "".join(file.read_text() for file in (ROOT / "consumer/processing").glob("*.py"))
     made = {next(filter(None, found)) for found in WRITTEN.findall(sources)} | COMPOSED
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
     table = page.partition("| Reason | Cause |")[2].partition("\n\n")[0]

@@ -1,4 +1,4 @@
-"""The last release is upgraded to this version under load, and taken back, as docs/how-to/upgrade.md says."""
+"""Each release is upgraded to this version under load, and taken back, as docs/how-to/upgrade.md says."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from outbox import schema as schemas
 from tests.faults.chaos import ROOT, Bench
 from tests.waiting import eventually
 
-#: Version 0.1.0; with every release, that one.
-RELEASE = "ce8e4266561dd49faf77ae2daa1f20f367ab98fe"
+#: The schema revisions of each release, by commit.
+RELEASES = {"ce8e426": ("outbox_0005", "consumer_0005"), "86081b1": ("outbox_0006", "consumer_0005")}
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture
+def release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release's packages; those that they need have not changed since."""
     folder = tmp_path_factory.mktemp("release")
     packages = ("outbox", "consumer", "migrations")
-    packed = subprocess.run(["git", "archive", RELEASE, *packages], cwd=ROOT, capture_output=True)
+    packed = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if packed.returncode:
-        pytest.skip("the history that is here does not reach back to version 0.1.0")
+        pytest.skip(f"this clone does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
     return folder
 
@@ -100,10 +100,11 @@ def deploy(empty_database_url: str, redis_url: str, prefix: str, tmp_path: Path)
         yield Deploy(bench, tmp_path)
 
 
-def test_a_release_is_upgraded_under_load_and_taken_back(deploy: Deploy, release: Path) -> None:
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_release_is_upgraded_under_load_and_taken_back(commit: str, deploy: Deploy, release: Path) -> None:
     service = ("outbox relay", "consumer run tests.faults.upgraded:ledger", "tests.faults.upgraded")
     deploy.migrate(release)
-    assert deploy.revisions() == ("outbox_0005", "consumer_0005")
+    assert deploy.revisions() == RELEASES[commit]
     old = deploy.start(release, *service)
     deploy.flows()
 
