@@ -56,7 +56,7 @@ class Pace:
 
     @property
     def batch(self) -> int:
-        """How many deliveries to put into one group."""
+        """The number of deliveries in the next group."""
         return min(self._trusted, self.quick)
 
     def has_read(self, found: Sequence[Delivery]) -> None:

@@ -73,7 +73,9 @@ class Bookkeeper:
         outcomes.update((item, self._decide(item)) for item in claimed)
         if unit[0].entity and unit[0].is_runnable and claimed:
             outcomes |= self._advance_versions(raw, claimed)
-        self._store(raw, outcomes)
+        self._store(
+            raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.waiting}
+        )
         return dict.fromkeys(unit, DUPLICATE) | outcomes
 
     def _lock_leases(self, raw: Connection, unit: Unit) -> Unit:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from consumer.handlers import Consumer, Order, Registered, Retry
@@ -102,6 +102,7 @@ class Item:
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
         reconnected: It has had its one immediate retry on a new connection.
+        waiting: The delivery, if it was leased from message_failures rather than read from Redis.
     """
 
     delivery: Delivery
@@ -118,6 +119,10 @@ class Item:
     in_doubt: Outcome | None = None
     reruns: int = 0
     reconnected: bool = False
+    waiting: Waiting | None = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.waiting = self.delivery if isinstance(self.delivery, Waiting) else None
 
     @property
     def settled(self) -> Settled:
@@ -140,11 +145,6 @@ class Item:
     def is_runnable(self) -> bool:
         """Whether its handler is to be called, provided that the ledger and the version allow it."""
         return self.handler is not None and self.invalid is None and self.failure is None
-
-    @property
-    def waiting(self) -> Waiting | None:
-        """The delivery, if it was leased from message_failures rather than read from Redis."""
-        return self.delivery if isinstance(self.delivery, Waiting) else None
 
     @property
     def entity(self) -> Entity | None:

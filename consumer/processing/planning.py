@@ -44,7 +44,9 @@ def _sorted_batch(batch: Unit) -> Unit:
 
     With `Order.LATEST` the newest version comes first, so that older ones stay stale when a failed batch is split.
     """
-    return sorted(batch, key=lambda item: (_key(item), -item.version if item.entity else 0))
+    if batch[0].entity:
+        batch = sorted(batch, key=lambda item: -item.version)
+    return sorted(batch, key=_key)
 
 
 def _key(item: Item) -> str:

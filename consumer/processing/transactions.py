@@ -255,7 +255,7 @@ class Transactions:
             return []
 
     def _encode(self, text: str, values: Sequence[str]) -> Statement:
-        encoding = self.raw.info.encoding
+        encoding = "ascii" if text.isascii() and "".join(values).isascii() else self.raw.info.encoding  # a slow lookup
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
 
