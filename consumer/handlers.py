@@ -191,7 +191,7 @@ class Consumer:
         """Register the handler of an event type: ``handler(event, session)``.
 
         Each call has its own transaction, which also writes the ledger row, and a new Session of the annotated class.
-        ``session.commit()`` only flushes: the transaction commits when the handler returns. If the handler raises or
+        ``session.commit()`` flushes, but the transaction commits when the handler returns. If the handler raises or
         rolls back, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters it.
 
         The handler may return its last statement as an `Execute`, which saves a round trip.
