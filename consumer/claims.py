@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.claims")
 
 #: Renewals per claim period.
 _RENEWALS = 3

@@ -19,7 +19,7 @@ from typing import Final
 from consumer.crew import Crew
 from consumer.worker import Worker
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.drain")
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75

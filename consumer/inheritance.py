@@ -21,7 +21,7 @@ from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
 from outbox.transport.base import Settled
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.inheritance")
 
 #: An event with more unexplained deliveries than this is a suspected poison message.
 SUSPECT_AFTER = 2

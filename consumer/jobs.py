@@ -30,7 +30,7 @@ from outbox.settings import Settings
 from outbox.transport import ListTransport, Settled, Transport
 from outbox.transport.base import JobState, queue_of
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.jobs")
 
 #: Job statuses in listing order. Dead letters count as open.
 OPEN, FINISHED = ("running", "ready", "delayed", "waiting", "failed"), ("completed", "cancelled")

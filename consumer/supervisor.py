@@ -38,7 +38,7 @@ from outbox.logs import print_error, print_exception
 from outbox.monitor import Metrics, serve
 from outbox.otel import flush
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.supervisor")
 
 #: Initial and maximum restart delay for a child that exited without making progress.
 _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.1, 5.0

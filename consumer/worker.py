@@ -51,7 +51,7 @@ from outbox.transport import Delivery, Router, Transport
 from outbox.transport.base import StreamInfo, decode_ahead, side_stream, streams_of
 from outbox.words import one_line
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.worker")
 
 _DAY = 86_400
 _PARTITION_SECONDS = 60.0

@@ -23,7 +23,7 @@ from outbox.settings import RelaySettings, Settings
 from outbox.transport.base import topic_of
 from outbox.words import one_line
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.gauges")
 
 FRESH_SECONDS: Final = 5.0
 PATIENCE_SECONDS: Final = 2.0

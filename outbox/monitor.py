@@ -30,7 +30,7 @@ from outbox.health import Health
 from outbox.settings import Settings
 from outbox.telemetry import Measurement
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.monitor")
 
 
 class Metrics(Protocol):

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     _Context = tuple[str | None, str | None]  # traceparent and tracestate
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.otel")
 
 TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"

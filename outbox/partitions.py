@@ -21,7 +21,7 @@ from outbox.words import one_line
 
 Connection = psycopg.Connection[Any]
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.partitions")
 
 #: Maximum rows moved from the default partition to a new one. A range with more stays in the default partition.
 MOVED_ROWS: Final = 10_000

@@ -73,7 +73,7 @@ from outbox.words import one_line
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.relay")
 
 #: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
 #: to the gap between events.

@@ -29,7 +29,7 @@ from outbox.streams import own_markers
 from outbox.transport import Marker, Part, Transport
 from outbox.transport.base import CONSUMER_NAME, side_stream, stream_of
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.replay")
 
 #: Default rate: under half the throughput of one consumer process, so that new events are not delayed for long.
 EVENTS_PER_SECOND = 2000.0

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import sqlalchemy
     from alembic.config import Config
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.schema")
 
 Branch = Literal["outbox", "consumer"]
 #: Columns of the outbox that a producer fills, in the order the writer sends them.

@@ -15,7 +15,7 @@ from outbox.doctor import Finding, away, dangerous
 from outbox.errors import NotStarted
 from outbox.retry import Stop
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.startup")
 
 #: Retry delays while a server is unavailable: initial, maximum in the background, and maximum in strict mode.
 _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS, _WAITING_PAUSE_SECONDS = 0.5, 30.0, 2.0

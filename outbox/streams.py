@@ -23,7 +23,7 @@ from outbox.telemetry import Measurement, StreamPaused, Trimmed
 from outbox.transport import Marker, Part, Transport
 from outbox.transport.base import GroupState, StreamState, batch_number, is_queue, topic_of
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.streams")
 
 #: Hysteresis: publishing resumes when the memory fraction is this far below the limit.
 _RESUME_BELOW = 0.05

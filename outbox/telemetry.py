@@ -15,7 +15,7 @@ from itertools import pairwise
 from operator import add
 from typing import Final, Self
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.telemetry")
 
 #: Upper bounds of the `Durations.within` buckets, in seconds. A final bucket counts longer durations.
 LIMITS_SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)

@@ -17,7 +17,7 @@ from outbox.words import one_line
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.dashboard.looks")
 
 #: Time that a page waits for a running query.
 PATIENCE_SECONDS: Final = 1.5

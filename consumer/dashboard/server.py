@@ -18,7 +18,7 @@ from outbox.commands import stop_on_signals
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.dashboard.server")
 
 _THREADS = 8
 #: Background poll interval, which prevents sparkline gaps while no page is open.

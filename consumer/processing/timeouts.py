@@ -39,7 +39,7 @@ from psycopg.pq import TransactionStatus
 
 from outbox.errors import HandlerTimeout
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("consumer.timeouts")
 T = TypeVar("T")
 
 #: Interval between attempts to interrupt the handler.

@@ -49,7 +49,7 @@ from outbox.transport.cluster import Cluster
 from outbox.transport.relayed import RelayedTransport, Script, packed, settle
 from outbox.transport.servers import Listener, Server, answer
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("outbox.transport.list")
 
 #: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000
