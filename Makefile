@@ -46,7 +46,7 @@ reference: $(READY)  ## write what docs/reference/ has from the code: settings, 
 	@$(BIN)/python -m docs.site.reference
 
 pictures: $(READY)  ## take the documentation's pictures of the dashboard anew, with Chromium
-	@DASHBOARD_PICTURES=docs/images $(BIN)/python -m pytest -q tests/integration/test_dashboard_browser.py -k pictures
+	@DASHBOARD_PICTURES=docs/images $(BIN)/python -m pytest -q tests/consumer/dashboard/test_browser.py -k pictures
 
 docs: export NO_MKDOCS_2_WARNING = 1
 docs: $(READY)  ## build the documentation site in build/site; a warning is an error

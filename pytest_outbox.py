@@ -155,7 +155,7 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
     """The name of the migrated template database. Cloning requires that it has no open connections."""
     from sqlalchemy.pool import NullPool
 
-    from outbox import schema
+    from outbox.postgres import schema
 
     with new_database(outbox_postgres_url) as url:
         schema.upgrade(url, "outbox", schema=os.environ.get("OUTBOX_SCHEMA", "public"))
@@ -303,8 +303,8 @@ def _engine(url: str, **options: Any) -> sqlalchemy.Engine:
 
 def _product(url: str) -> tuple[str, str]:
     """Return the server's product name and version."""
-    from outbox.transport.connect import connect
-    from outbox.transport.servers import answer
+    from outbox.transport.redis.connect import connect
+    from outbox.transport.redis.servers import answer
 
     servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
     try:
@@ -319,8 +319,8 @@ def _product(url: str) -> tuple[str, str]:
 
 
 def _remove_keys(url: str, pattern: str) -> None:
-    from outbox.transport.connect import connect
-    from outbox.transport.servers import answer
+    from outbox.transport.redis.connect import connect
+    from outbox.transport.redis.servers import answer
 
     servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
     try:

@@ -36,7 +36,7 @@ from benchmarks.outboxes import DJANGO, FASTSTREAM, NODII, OMNI_BOX, OURS
 from benchmarks.peers.environments import ROOT, Library, Unavailable, running
 from benchmarks.peers.wallet import AMOUNT
 from outbox.embedded import PostgresServer, ValkeyServer
-from tests.faults.proxy import Proxy, port_of, through
+from tests.support.proxy import Proxy, port_of, through
 
 RESULTS = ROOT / "benchmarks/behaviour.json"
 LIBRARIES = {

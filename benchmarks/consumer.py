@@ -29,9 +29,9 @@ from benchmarks.measure import Bench, size, value
 from consumer import Consumer, Envelope, Execute
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import schema
-from outbox.commands import spare_collector
+from outbox.cli.commands import spare_collector
 from outbox.envelope import decode
+from outbox.postgres import schema
 
 _CREDIT = text("UPDATE wallet SET balance = balance + :amount WHERE id = :id")
 _CREDIT_RAW = "UPDATE wallet SET balance = balance + %s WHERE id = %s"

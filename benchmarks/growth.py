@@ -24,7 +24,7 @@ from benchmarks.measure import Bench
 from consumer import Consumer, Envelope
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import schema
+from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.store import Store

@@ -42,7 +42,7 @@ import psycopg
 from benchmarks.measure import Bench, Turn, value
 from benchmarks.peers.environments import Library, Unavailable, running
 from benchmarks.peers.wallet import AMOUNT, WALLETS, make, wrong
-from outbox import schema
+from outbox.postgres import schema
 
 _CORES = len(os.sched_getaffinity(0))
 _DRIVERS = ("psycopg[binary]==3.3.9", "redis[hiredis]==8.1.0")

@@ -23,7 +23,8 @@ import redis
 from benchmarks.measure import Bench, Turn, value
 from benchmarks.processes import cpu_seconds
 from consumer import Consumer, Envelope, Execute
-from outbox import Event, record, schema
+from outbox import Event, record
+from outbox.postgres import schema
 
 #: What the suite needs of PostgreSQL besides.
 POSTGRES_SETTINGS = {"track_commit_timestamp": "on"}

@@ -8,7 +8,7 @@ import psycopg
 import redis
 
 from benchmarks.measure import Bench
-from outbox import schema
+from outbox.postgres import schema
 
 _DATA = b'{"amount_halala":5000,"note":"' + b"x" * 160 + b'"}'
 _COLUMNS = "event_id, topic, type, key, version, data"

@@ -24,8 +24,8 @@ import psycopg
 import redis
 
 from benchmarks.measure import Bench
-from outbox import schema
 from outbox.envelope import uuid7
+from outbox.postgres import schema
 
 ROOT = Path(__file__).parents[1]
 HANDLERS = """

@@ -13,7 +13,7 @@ import redis
 
 from benchmarks import limits
 from benchmarks.measure import Bench
-from outbox import schema
+from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 

@@ -14,7 +14,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from benchmarks.measure import Bench
-from outbox import Event, record, schema
+from outbox import Event, record
+from outbox.postgres import schema
 
 _DEBIT = text("UPDATE wallet SET balance = balance - :amount WHERE id = :id")
 _DEBIT_RAW = "UPDATE wallet SET balance = balance - %s WHERE id = %s"

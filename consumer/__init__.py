@@ -1,7 +1,7 @@
 """Idempotent consumer: every event takes effect exactly once in your database."""
 
 from consumer.handlers import Consumer, Execute, Order, Retry
-from consumer.once import first_time, first_time_async
+from consumer.idempotency import first_time, first_time_async
 from outbox.envelope import Envelope
 from outbox.errors import Reject
 

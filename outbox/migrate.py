@@ -8,8 +8,8 @@ import psycopg
 from psycopg.rows import tuple_row
 from sqlalchemy import Connection
 
-from outbox import schema as schemas
-from outbox.transaction import Caller, connection_of
+from outbox.postgres import schema as schemas
+from outbox.postgres.drivers import Caller, connection_of
 
 
 def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") -> None:

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 import psycopg
 import tenacity
 
-from outbox.words import one_line
+from outbox.text.formatting import one_line
 
 T = TypeVar("T")
 

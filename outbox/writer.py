@@ -18,16 +18,17 @@ from psycopg.types.json import Jsonb
 from sqlalchemy import Insert, insert
 from sqlalchemy.exc import SQLAlchemyError
 
-from outbox import otel, store
+from outbox import store
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent, SettingsError
-from outbox.schema import COLUMNS
+from outbox.postgres.drivers import SESSIONS, Caller, connection_of, explained, refuse_autocommit, run_sync
+from outbox.postgres.schema import COLUMNS
 from outbox.settings import check_schema
 from outbox.tables import outbox_table
-from outbox.transaction import SESSIONS, Caller, connection_of, explained, refuse_autocommit, run_sync
+from outbox.telemetry import tracing as otel
 
 if TYPE_CHECKING:
-    from outbox.transaction import AsyncCaller
+    from outbox.postgres.drivers import AsyncCaller
 
 _MAX_EVENTS = 1000  # PostgreSQL allows 65,535 parameters per statement
 

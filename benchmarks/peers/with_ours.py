@@ -14,8 +14,9 @@ import psycopg
 
 from benchmarks.peers import wallet, words
 from consumer import Consumer, Envelope, Execute, Order
-from outbox import Event, Job, record, schema
+from outbox import Event, Job, record
 from outbox.jobs import enqueue
+from outbox.postgres import schema
 from outbox.transport import ListTransport
 
 _DATABASE, _REDIS = os.environ["DATABASE_URL"], os.environ["REDIS_URL"]

@@ -20,11 +20,12 @@ from consumer.dashboard import jobs, letters, summary
 from consumer.dashboard.guard import protect
 from consumer.dashboard.looks import History, Look
 from consumer.dashboard.reach import impatient
-from outbox import doctor, operations, watch
+from outbox import doctor, operations
 from outbox.errors import OutboxError, SettingsError
+from outbox.operations import rates as watch
+from outbox.operations.trace import Newest, Trace, newest_events, trace
 from outbox.settings import DashboardSettings
-from outbox.trace import Newest, Trace, newest_events, trace
-from outbox.words import lasting, one_line, plain
+from outbox.text.formatting import lasting, one_line, plain
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.looks import Seen
-from consumer.jobs import FINISHED, OPEN, Desk, Job, cancel, foreseen, opened, status_of
 from consumer.ledger import Operations
-from consumer.shown import ended, fields_shown, pairs_of, summary
+from consumer.operations.jobs import FINISHED, OPEN, Desk, Job, cancel, foreseen, opened, status_of
+from consumer.operations.views import ended, fields_shown, pairs_of, summary
 from outbox.errors import SettingsError
 from outbox.operations import QueueStatus
 from outbox.settings import DashboardSettings

@@ -11,12 +11,12 @@ from typing import Final
 from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
+from consumer.cli.dead_letters import selection_of
 from consumer.dashboard.reach import ANSWER_SECONDS, reached
-from consumer.dead_cli import selection_of
-from consumer.dead_letters import Progress, choose, discard, requeue
 from consumer.ledger import Connection, Operations, Selection
-from consumer.shown import STAY, fields_shown, pairs_of
-from outbox import schema as schemas
+from consumer.operations.dead_letters import Progress, choose, discard, requeue
+from consumer.operations.views import STAY, fields_shown, pairs_of
+from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings
 from outbox.store import Store
 from outbox.transport.base import CONSUMER_NAME

@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 import psycopg
 
 from outbox.errors import OutboxError
-from outbox.words import one_line
+from outbox.text.formatting import one_line
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from pydantic import SecretStr
 
 from consumer.ledger import Connection
-from outbox import schema as schemas
+from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings
 
 #: Connection and query timeouts.

@@ -14,7 +14,7 @@ import typer
 import waitress
 
 from consumer.dashboard.app import create_app
-from outbox.commands import stop_on_signals
+from outbox.cli.commands import stop_on_signals
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
 

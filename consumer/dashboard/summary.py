@@ -9,9 +9,9 @@ from typing import Final, Literal
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Status, StreamStatus
+from outbox.operations.rates import BEHIND_SECONDS, Look, problems, unsealed
+from outbox.text.formatting import lasting
 from outbox.transport.base import topic_of
-from outbox.watch import BEHIND_SECONDS, Look, problems, unsealed
-from outbox.words import lasting
 
 
 @dataclass(slots=True)

@@ -12,8 +12,8 @@ import psycopg
 import sqlalchemy
 
 from outbox.errors import DatabaseUnavailable
-from outbox.redaction import redact
 from outbox.retry import database_away
+from outbox.text.redaction import redact
 
 DATABASE_ERRORS: Final = (psycopg.Error, sqlalchemy.exc.SQLAlchemyError)
 LOCK_TIMEOUT: Final = "55P03"

@@ -12,7 +12,7 @@ from consumer.ledger import LARGEST_BYTES, DeadLetter, Entity, Wait, Waiting, si
 from consumer.processing.errors import brief, class_name, location, storable
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
-from outbox.redaction import redact
+from outbox.text.redaction import redact
 from outbox.transport import Delivery
 from outbox.transport.base import Settled
 

@@ -10,7 +10,7 @@ from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, Wait
 from consumer.processing.errors import brief, presentable
 from consumer.processing.outcomes import CRASH_REASONS, DEAD, DUPLICATE, PARKED, RETRY, Cause, Failure, Item, Limits
-from consumer.repeats import Kind, Repeats
+from outbox.telemetry.repeats import Kind, Repeats
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
 

@@ -27,7 +27,7 @@ from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
-from outbox.otel import handling, is_traced
+from outbox.telemetry.tracing import handling, is_traced
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05

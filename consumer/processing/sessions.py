@@ -16,8 +16,8 @@ import sqlalchemy
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.exc import FlushError
 
+from consumer.handlers.session_config import SessionConfig
 from consumer.processing.guard import ABORTED, ROLLED_BACK
-from consumer.session_config import SessionConfig
 from outbox.errors import HandlerMisuse
 
 #: As in Session.commit(): flush hooks may create more changes, but not indefinitely.

@@ -6,7 +6,7 @@ import json
 from datetime import UTC, datetime
 from typing import Any
 
-from consumer.payloads import Payload
+from consumer.handlers.payloads import Payload
 from outbox.envelope import (
     Envelope,
     Event,

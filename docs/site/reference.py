@@ -24,7 +24,7 @@ import consumer.settings
 import consumer.tables
 import outbox
 import outbox.cli
-import outbox.commands
+import outbox.cli.commands
 import outbox.envelope
 import outbox.errors
 import outbox.metrics
@@ -119,7 +119,7 @@ def _many(value: float, units: dict[str, int]) -> str:
 
 def commands(application: typer.Typer) -> Iterator[str]:
     """Every command: what it does, its arguments and options."""
-    outbox.commands.let_help_flow(application)
+    outbox.cli.commands.let_help_flow(application)
     yield from _command(typer.main.get_command(application), str(application.info.name))
 
 

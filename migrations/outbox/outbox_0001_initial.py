@@ -7,7 +7,7 @@ down_revision = None
 branch_labels = ("outbox",)
 depends_on = None
 
-# The same rules as outbox/envelope.py, for producers that do not come through it.
+# The same rules as outbox/envelope/__init__.py, for producers that do not come through it.
 TOPIC = "^[A-Za-z0-9][A-Za-z0-9._/-]{0,199}$"
 HEADER = "^[a-z][a-z0-9]{0,39}$"
 RESERVED = (

@@ -1,4 +1,4 @@
-"""Rules of outbox/envelope.py that producers in SQL could still break: names of queues; how many headers, and how large.
+"""Rules of outbox/envelope/__init__.py that producers in SQL could still break: names of queues; how many headers, and how large.
 
 What is there already is not looked at, so that the lock is short.
 """

@@ -1,4 +1,4 @@
-"""Add the columns that detect a move to another PostgreSQL cluster (see `outbox.moves`).
+"""Add the columns that detect a move to another PostgreSQL cluster (see `outbox.store.moves`).
 
 No table is rewritten, and existing grants cover the new columns.
 """

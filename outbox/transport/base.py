@@ -246,7 +246,7 @@ class QueueState:
     """A summary of a queue.
 
     Attributes:
-        counts: Jobs per status. Only recently finished jobs are counted (`outbox.transport.list.KEPT`), and PostgreSQL
+        counts: Jobs per status. Only recently finished jobs are counted (`outbox.transport.queue.KEPT`), and PostgreSQL
             is authoritative for ``waiting``.
         orphaned: Jobs with an expired or lost claim. They also count as ``running``.
         oldest_ready_seconds: Wait time of the oldest ready job, if any.

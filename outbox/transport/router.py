@@ -8,7 +8,7 @@ from typing import Literal
 
 from outbox.envelope import Run
 from outbox.errors import NotYetSafe, SettingsError, TransportError
-from outbox.otel import traced
+from outbox.telemetry.tracing import traced
 from outbox.transport.base import (
     Claim,
     Delivery,
@@ -22,9 +22,9 @@ from outbox.transport.base import (
     Wait,
     is_queue,
 )
-from outbox.transport.connect import connect
-from outbox.transport.list import ListTransport
-from outbox.transport.relayed import longest
+from outbox.transport.queue import ListTransport
+from outbox.transport.redis.connect import connect
+from outbox.transport.redis.relayed import longest
 from outbox.transport.stream import StreamTransport
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-from consumer.dead_cli import REASONS
+from consumer.cli.dead_letters import REASONS
 from consumer.processing.outcomes import CRASH_REASONS
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 #: Reasons that appear as literals in the source.
 WRITTEN = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
 COMPOSED = {"no_key", "no_version", *CRASH_REASONS.values()}

@@ -22,12 +22,12 @@ from typer.testing import CliRunner
 
 from consumer.cli import app
 from docs.site import reference
-from outbox import schema
 from outbox.cli import app as outbox_app
 from outbox.doctor import examine
+from outbox.postgres import schema
 from outbox.settings import RelaySettings
-from tests.snippets import PAGES, ROOT, shown
-from tests.waiting import eventually
+from tests.support.snippets import PAGES, ROOT, shown
+from tests.support.waiting import eventually
 
 
 def defined(code: str, name: str, **known: object) -> Any:

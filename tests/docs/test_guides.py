@@ -30,12 +30,14 @@ import outbox.cli
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Event, record, schema
+from outbox import Event, record
+from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport.base import StreamInfo
-from tests.snippets import ROOT, shown
-from tests.waiting import eventually
+from tests.support.paths import ROOT
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 BRANCHES: list[schema.Branch] = ["outbox", "consumer"]
 

@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from decimal import Decimal
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -15,12 +14,14 @@ import psycopg
 import pytest
 
 from consumer import Envelope
-from consumer.process import Outcome, Processor
-from outbox import schema as schemas
+from consumer.processing.outcomes import Outcome
+from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
+from outbox.postgres import schema as schemas
 from outbox.transport import Delivery
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs/how-to/handlers.md"
+PAGE = ROOT / "docs/how-to/handlers.md"
 TABLES = """
     CREATE TABLE balances (wallet text PRIMARY KEY, amount numeric NOT NULL);
     CREATE TABLE customers (id text PRIMARY KEY, city text);

@@ -22,8 +22,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import first_time
 from pytest_outbox import missing
-from tests.snippets import ROOT, shown
-from tests.waiting import eventually
+from tests.support.paths import ROOT
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 PAGES = {name: (ROOT / f"docs/how-to/{name}.md").read_text() for name in ("effects", "idempotency")}
 

@@ -15,13 +15,14 @@ from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, jobs
-from outbox import schema as schemas
+from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import ListTransport
 from outbox.transport.base import JobState
-from tests.snippets import ROOT, shown
-from tests.waiting import eventually
+from tests.support.paths import ROOT
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 PAGE = (ROOT / "docs/how-to/jobs.md").read_text()
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from prometheus_client import REGISTRY
 
 from outbox.metrics import METRICS
+from tests.support.paths import ROOT
 
-PAGES = Path(__file__).parents[2] / "docs/operations"
+PAGES = ROOT / "docs/operations"
 
 
 def test_the_pages_name_metrics_that_there_are() -> None:

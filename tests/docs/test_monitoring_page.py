@@ -15,13 +15,13 @@ from typer.testing import CliRunner
 from consumer import Consumer, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import top
 from outbox.cli import app
+from outbox.cli import top_screen as top
 from outbox.operations import Aside, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.rates import Look, Rates
 from outbox.transport.base import QueueState
-from outbox.watch import Look, Rates
-from tests.faults.chaos import Bench, drain
-from tests.snippets import shown
+from tests.support.relay_harness import Bench, drain
+from tests.support.snippets import shown
 
 PAGE = "docs/operations/monitoring.md"
 #: What differs from one time to the next.

@@ -20,8 +20,8 @@ from consumer import Consumer, Envelope, Reject
 from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from tests.snippets import shown
-from tests.waiting import eventually
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 RETENTION = "docs/how-to/retention.md"
 MIGRATION = "docs/how-to/existing-outbox.md"

@@ -13,7 +13,8 @@ from urllib.parse import unquote, urldefrag
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 #: What Markdown leaves of a list or table that began without an empty line before it.
 UNREAD = re.compile(r"^(?:[*-] |\d+\. |\|.*\|$)", re.MULTILINE)
 

@@ -32,7 +32,7 @@ import consumer.cli
 import outbox.cli
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
-from tests.snippets import PAGES, ROOT, Block, blocks
+from tests.support.snippets import PAGES, ROOT, Block, blocks
 
 #: Their tests write all files that they show, and run them.
 RUN_AS_WRITTEN = {"README.md", "docs/tutorial.md", "docs/how-to/testing.md"}

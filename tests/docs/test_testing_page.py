@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.user_project import ROOT, run_pytest
+from tests.support.user_project import ROOT, run_pytest
 
 PAGE = (ROOT / "docs/how-to/testing.md").read_text()
 

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 PAGE = ROOT / "docs/tutorial.md"
 BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```", re.DOTALL)
 #: Output that varies between runs.

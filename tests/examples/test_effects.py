@@ -11,7 +11,6 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -21,7 +20,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.pool import NullPool
 
 from consumer import Consumer
-from consumer.process import Outcome
+from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from examples.effects import charge, mail, payout
@@ -32,9 +31,8 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import ListTransport
 from outbox.transport.base import is_queue, queue_of
-from tests.waiting import eventually
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+from tests.support.waiting import eventually
 
 
 class Place:

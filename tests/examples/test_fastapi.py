@@ -10,16 +10,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import httpx
 import psycopg
 import pytest
 
-from tests.waiting import eventually
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+from tests.support.waiting import eventually
 
 
 class Service:

@@ -21,8 +21,9 @@ import yaml
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
 from tests.docs.test_snippets import check_call
-from tests.snippets import ROOT, shown
-from tests.waiting import eventually
+from tests.support.paths import ROOT
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 FOLDER = ROOT / "examples/kubernetes"
 PAGE = "docs/how-to/kubernetes.md"

@@ -26,7 +26,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.store import BEGINNING, Store, Window
 from outbox.transport import StreamTransport
-from outbox.transport.relayed import Script
+from outbox.transport.redis.relayed import Script
 from tests.faults.soak.handlers import consumer, note_effect
 
 

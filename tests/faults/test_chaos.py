@@ -13,10 +13,10 @@ import pytest
 import redis
 
 from outbox import record
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer
-from tests.faults.chaos import Bench
-from tests.waiting import eventually
+from outbox.postgres import schema as schemas
+from tests.support.relay_harness import Bench
+from tests.support.waiting import eventually
 
 WRITERS = 16
 KEYS = 20
@@ -102,7 +102,7 @@ def test_chaos(
 
         def consume() -> subprocess.Popen[bytes]:
             return bench.start(
-                "consumer", "run", "tests.faults.chaos:ledger", CONSUMER_CLAIM_SECONDS="1", CONSUMER_BLOCK_SECONDS="0.2",
+                "consumer", "run", "tests.support.relay_harness:ledger", CONSUMER_CLAIM_SECONDS="1", CONSUMER_BLOCK_SECONDS="0.2",
                 CONSUMER_CHECK_SECONDS="0.2",
             )  # fmt: skip
 

@@ -14,10 +14,10 @@ import redis
 
 from outbox.embedded import ValkeyServer, redis_servers
 from pytest_outbox import missing
-from tests.faults.cluster import Cluster
 from tests.faults.fire.run import PREFIX, Fire
 from tests.faults.fire.work import QUEUE
-from tests.waiting import lasting
+from tests.support.cluster import Cluster
+from tests.support.waiting import lasting
 
 pytestmark = [pytest.mark.xdist_group("soak"), pytest.mark.timeout(240)]  # each has fifteen processes
 SECONDS = lasting(8, 60)

@@ -24,20 +24,20 @@ from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import InvalidEvent, SettingsError, doctor, operations, record
-from outbox import schema as schemas
 from outbox.doctor import examine
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 from outbox.errors import TransportError
 from outbox.operations import opened, status
-from outbox.replay import Selection, replay
+from outbox.operations.replay import Selection, replay
+from outbox.postgres import schema as schemas
 from outbox.telemetry import StreamFailed
-from tests.faults.chaos import ROOT, TOPIC, Bench, QueueBench, drain, ledger
-from tests.faults.proxy import Proxy, port_of, through
-from tests.integration.test_consumer import TABLES, wallet
-from tests.nursery import Child
-from tests.waiting import eventually, lasting
+from tests.consumer.processing.test_outcomes import TABLES, wallet
+from tests.support.forkserver import Child
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import ROOT, TOPIC, Bench, QueueBench, drain, ledger
+from tests.support.waiting import eventually, lasting
 
-CONSUMER = ("consumer", "run", "tests.faults.chaos:ledger")
+CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
 QUICK = {
     "CONSUMER_CLAIM_SECONDS": "0.5", "CONSUMER_CHECK_SECONDS": "0.2", "CONSUMER_BLOCK_SECONDS": "0.5",
     "CONSUMER_BACKOFF_MAX_SECONDS": "0.5", "CONSUMER_REDIS_TIMEOUT_SECONDS": "2", "OUTBOX_REDIS_TIMEOUT_SECONDS": "2",

@@ -23,23 +23,23 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope
-from consumer import doctor as consumer_doctor
+from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import doctor as outbox_doctor
 from outbox import operations, record
-from outbox import schema as schemas
 from outbox.errors import SettingsError
+from outbox.postgres import schema as schemas
 from outbox.store import keeps_session
-from tests import nursery
-from tests.faults.bouncer import Bouncer
-from tests.faults.chaos import ROOT, TOPIC, Bench, ledger, note
-from tests.faults.proxy import Proxy, port_of, through
-from tests.waiting import eventually
+from tests.support import forkserver
+from tests.support.bouncer import Bouncer
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import ROOT, TOPIC, Bench, ledger, note
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-CONSUMER = ("consumer", "run", "tests.faults.chaos:ledger")
+CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
 QUICK = {
     "CONSUMER_CLAIM_SECONDS": "1", "CONSUMER_CHECK_SECONDS": "0.2", "CONSUMER_BLOCK_SECONDS": "0.2",
     "CONSUMER_BACKOFF_MAX_SECONDS": "0.2",
@@ -313,14 +313,14 @@ def command(bench: Bench, *words: str) -> tuple[int, str]:
     addresses = {
         "DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix
     }  # fmt: skip
-    ended = nursery.run(
+    ended = forkserver.run(
         [sys.executable, "-m", *words], cwd=ROOT, env=os.environ | addresses, capture_output=True, text=True, timeout=60
     )
     return ended.returncode, ended.stdout or ended.stderr
 
 
 def test_every_command_through_a_pooler(bench: Bench) -> None:
-    target = "tests.faults.chaos:ledger"
+    target = "tests.support.relay_harness:ledger"
     for side in ("outbox", "consumer"):
         code, said = command(bench, side, "migrate", "--schema", "another")
         assert (code, said) == (0, f"{side} tables in schema another are at revision {schemas.head(side)}\n")  # type: ignore[arg-type]
@@ -400,7 +400,7 @@ def test_statement_pooling_is_refused(
             work()
         assert str(caught.value) == f"DATABASE_URL: {schemas.STATEMENT_POOLING}; {schemas.CHANGE_POOLING}", number
     assert bench.length() == 0
-    code, said = command(bench, "consumer", "reconcile", "tests.faults.chaos:ledger")
+    code, said = command(bench, "consumer", "reconcile", "tests.support.relay_harness:ledger")
     assert (code, said) == (1, f"error: {caught.value}\n")
     for findings in (outbox_doctor.examine(ours), consumer_doctor.examine(ledger, theirs)):
         (pooler,) = (found for found in findings if found.code == "database-pooler")

@@ -26,8 +26,8 @@ from typer.testing import CliRunner, Result
 
 from consumer import Consumer, Envelope, Reject, Retry
 from consumer.cli import app as consumer_app
-from consumer.jobs import Cancelled, cancel
 from consumer.ledger import Operations
+from consumer.operations.jobs import Cancelled, cancel
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import InvalidEvent, Job, jobs, record
@@ -37,9 +37,9 @@ from outbox.errors import StreamUnusable
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, Settled
-from tests.faults.proxy import Proxy, port_of, through
-from tests.faults.test_consumer_faults import QueueSite, job
-from tests.waiting import eventually, in_time, lasting
+from tests.consumer.worker.test_faults import QueueSite, job
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.waiting import eventually, in_time, lasting
 
 MAIL = "queue/accounts"
 

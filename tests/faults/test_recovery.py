@@ -16,16 +16,16 @@ import pytest
 import redis
 
 from outbox.embedded import ValkeyServer, redis_servers
-from tests.faults.chaos import Bench
-from tests.faults.proxy import Proxy, port_of, through
-from tests.waiting import eventually, in_time
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import Bench
+from tests.support.waiting import eventually, in_time
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.xdist_group("recovery")]  # one set of servers
 
 #: Longer than it takes for the pauses to have grown to the longest, and than a time-out (of 3 seconds).
 _OUTAGE_SECONDS = 4.0
 _WITHIN_SECONDS = 5.0
-_COMMANDS = {"relay": ("outbox", "relay"), "consumer": ("consumer", "run", "tests.faults.chaos:ledger")}
+_COMMANDS = {"relay": ("outbox", "relay"), "consumer": ("consumer", "run", "tests.support.relay_harness:ledger")}
 _DEFAULTS = {"OUTBOX_CHECK_SECONDS": "1", "OUTBOX_BACKOFF_MAX_SECONDS": "1"}  # of the settings, not of the bench
 
 

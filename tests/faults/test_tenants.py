@@ -14,15 +14,15 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from consumer.doctor import examine as examine_consumer
+from consumer.operations.doctor import examine as examine_consumer
 from consumer.settings import ConsumerSettings
 from outbox import Writer
-from outbox import schema as schemas
 from outbox.doctor import Finding, examine
 from outbox.operations import drop_group, status
+from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
-from tests.faults.chaos import Bench, ledger
-from tests.waiting import eventually
+from tests.support.relay_harness import Bench, ledger
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -40,7 +40,7 @@ class Tenant:
             "CONSUMER_BLOCK_SECONDS": "0.2", "CONSUMER_BACKOFF_MAX_SECONDS": "0.2",
         }  # fmt: skip
         self.relay = bench.start(**environment)
-        self.consumer = bench.start("consumer", "run", "tests.faults.chaos:ledger", **environment)
+        self.consumer = bench.start("consumer", "run", "tests.support.relay_harness:ledger", **environment)
 
     def settings(self) -> RelaySettings:
         return RelaySettings(**self._addresses())
@@ -133,7 +133,7 @@ def test_o_92_what_happens_to_one_tenant_is_not_the_others(
 
     one.relay.send_signal(signal.SIGCONT)
     one.consumer = bench.start(
-        "consumer", "run", "tests.faults.chaos:ledger", CONSUMER_SCHEMA="one", OUTBOX_KEY_PREFIX=one.prefix
+        "consumer", "run", "tests.support.relay_harness:ledger", CONSUMER_SCHEMA="one", OUTBOX_KEY_PREFIX=one.prefix
     )
     eventually(lambda: effects() == Counter(first + second + more + late), 20)
     eventually(lambda: one.done() == set(first + late))

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from outbox import schema as schemas
-from tests.faults.chaos import ROOT, Bench
-from tests.waiting import eventually
+from outbox.postgres import schema as schemas
+from tests.support.relay_harness import ROOT, Bench
+from tests.support.waiting import eventually
 
 #: The schema revisions of each release, by commit.
 RELEASES = {"ce8e426": ("outbox_0005", "consumer_0005"), "86081b1": ("outbox_0006", "consumer_0005")}

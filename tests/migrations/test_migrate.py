@@ -20,22 +20,23 @@ from psycopg import sql
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
-from outbox import Event, SettingsError, Writer, record, schema
+from outbox import Event, SettingsError, Writer, record
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.errors import SchemaError
 from outbox.migrate import migrate
+from outbox.postgres import schema
 from outbox.store import Store
-from tests.catalog import existing_partitions
-from tests.waiting import eventually
+from tests.support.catalog import existing_partitions
+from tests.support.paths import ROOT
+from tests.support.waiting import eventually
 
-ROOT = Path(__file__).parents[2]
 NAMES = ["tenant_a", "TenantA", "tenant-a", "select", "té"]
 BRANCHES: list[schema.Branch] = ["outbox", "consumer"]
 
 #: A process that migrates once a line: ready before the line comes, so that all of them start at the same instant.
 _MIGRATOR = """
 import sys
-from outbox import schema
+from outbox.postgres import schema
 print("ready", flush=True)
 for line in sys.stdin:
     url, branch, name = line.rstrip("\\n").split("\\t")

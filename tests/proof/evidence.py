@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import datetime
 import json
-from pathlib import Path
 from typing import Any
 
-RESULTS = Path(__file__).parents[2] / "docs/explanation/evidence.json"
+from tests.support.paths import ROOT
+
+RESULTS = ROOT / "docs/explanation/evidence.json"
 
 
 def record(name: str, figures: dict[str, Any]) -> None:

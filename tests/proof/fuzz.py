@@ -41,20 +41,20 @@ import consumer.cli
 import outbox.cli
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import Aside
+from consumer.operations.views import fields_shown, letter_line, letter_told, pairs_of, record
 from consumer.processing import outcomes
 from consumer.settings import ConsumerSettings
-from consumer.shown import fields_shown, letter_line, letter_told, pairs_of, record
 from consumer.testing import envelope
 from outbox import Event, Job
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.envelope import MAX_NAME, MAX_VERSION, decode, is_queue
 from outbox.errors import InvalidEvent, SettingsError, UndecodableEntry
+from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings, RelaySettings
 from outbox.transport import stream as streams
-from tests.faults.chaos import TOPIC, Bench, ledger
 from tests.proof.evidence import record as record_figures
-from tests.waiting import eventually
+from tests.support.relay_harness import TOPIC, Bench, ledger
+from tests.support.waiting import eventually
 
 #: No input may take longer.
 MOST_SECONDS = 5

@@ -41,8 +41,8 @@ from pathlib import Path
 
 from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers, redis_servers
 from tests.proof.evidence import record
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 WORK = ROOT / "build/matrix"
 #: The path of an event.
 TESTS = [f"tests/integration/test_{name}.py" for name in ("store", "consumer")]
@@ -238,8 +238,15 @@ def tried(cell: Cell) -> dict[str, int]:
             return refusals(cell, log, environment)
         tests = {
             "single": TESTS,
-            "sentinel": ["tests/faults/test_sentinel.py", "-m", "", "-k", cell.redis],
-            "cluster": ["tests/faults/test_cluster.py", "tests/contract", "-m", "", "-k", f"{cell.redis} and cluster"],
+            "sentinel": ["tests/outbox/transport/test_sentinel.py", "-m", "", "-k", cell.redis],
+            "cluster": [
+                "tests/outbox/transport/test_cluster.py",
+                "tests/contract",
+                "-m",
+                "",
+                "-k",
+                f"{cell.redis} and cluster",
+            ],
         }[cell.kind]
         code = run([interpreter, "-m", "pytest", "-q", "--tb=short", *tests], log, **environment)
     summary = re.findall(r"^.* in [\d.]+s.*$", log.read_text(errors="replace"), re.MULTILINE)
@@ -255,7 +262,7 @@ def tried(cell: Cell) -> dict[str, int]:
 
 def refusals(cell: Cell, log: Path, environment: dict[str, str]) -> dict[str, int]:
     """See that each command ends at once, and says which version it met."""
-    commands = [["outbox", "relay"], ["consumer", "run", "tests.faults.chaos:ledger"]]
+    commands = [["outbox", "relay"], ["consumer", "run", "tests.support.relay_harness:ledger"]]
     migrations = [["outbox", "migrate"], ["consumer", "migrate"]]
     if cell.postgres == 13:
         commands += migrations

@@ -51,8 +51,8 @@ EQUIVALENT = HERE / "equivalent.txt"
 #: What decides, the most important first.
 MODULES = [
     *(f"outbox/transport/{name}.lua" for name in ("publish", "marker")),
-    "outbox/relay.py", "outbox/store.py", "outbox/moves.py",
-    "consumer/ledger.py", "consumer/claims.py",
+    "outbox/relay/__init__.py", "outbox/store/__init__.py", "outbox/store/moves.py",
+    "consumer/ledger/__init__.py", "consumer/worker/claims.py",
     *(f"consumer/processing/{name}.py" for name in (
         "runner", "transactions", "bookkeeping", "planning", "outcomes", "processor", "pipeline",
     )),
@@ -62,7 +62,7 @@ MODULES = [
     )),
 ]  # fmt: skip
 #: The tests that are asked, on one of the servers that there are.
-TESTS = ["tests/unit", "tests/contract", "tests/integration", "tests/faults/test_barrier.py"]
+TESTS = ["tests/unit", "tests/contract", "tests/integration", "tests/consumer/processing/test_barrier.py"]
 NOT_ASKED = (
     "not redis7 and not redis8 and not browser and not compose and not plugin and not embedded and not benchmarks"
 )
@@ -403,7 +403,7 @@ def _note(writer: int, said: Any) -> None:
 
 def _note_scripts() -> set[str]:
     """Which scripts are run from now on."""
-    from outbox.transport.relayed import RelayedTransport
+    from outbox.transport.redis.relayed import RelayedTransport
 
     noted: set[str] = set()
     texts = {module: Path(module).read_text() for module in MODULES if module.endswith(".lua")}
@@ -421,7 +421,7 @@ def _apply(one: Mutation, old: str) -> None:
     """Change what is loaded, as the file has been."""
     new = one.applied(old)
     if one.path.endswith(".lua"):
-        from outbox.transport.relayed import Script
+        from outbox.transport.redis.relayed import Script
 
         for script in [each for each in gc.get_objects() if isinstance(each, Script)]:
             text = script.text.replace(old, new)
@@ -534,7 +534,7 @@ def main() -> int:
         action="append",
         default=[],
         metavar="MODULE",
-        help="relay, publish, outbox/store.py …; may be repeated",
+        help="relay, publish, outbox/store/__init__.py …; may be repeated",
     )
     parser.add_argument("--sample", type=int, metavar="N", help="so many of each module, at random; default: all")
     parser.add_argument("--seed", type=int, default=1, metavar="S", help="another order, and so another sample")

@@ -14,17 +14,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.run import BEFORE_BARRIER
 from tests.proof.evidence import record
+from tests.support.paths import ROOT
 
 #: Whoever has not complained by then has not noticed.
 MOST_SECONDS = 60
 #: What was found before the program was stopped; begin anew after a change.
-DONE = Path(__file__).parents[2] / "build/sabotage.json"
+DONE = ROOT / "build/sabotage.json"
 
 
 class Sabotage(NamedTuple):

@@ -7,8 +7,8 @@ from itertools import islice
 import pytest
 
 from consumer.processing import outcomes
-from tests.faults.chaos import Bench
 from tests.proof import fuzz
+from tests.support.relay_harness import Bench
 
 
 def test_what_comes_from_outside_is_taken_or_refused() -> None:

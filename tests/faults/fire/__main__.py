@@ -11,11 +11,11 @@ from pathlib import Path
 
 import redis
 
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox.postgres import schema as schemas
 from tests.faults import fire
-from tests.faults.cluster import Cluster
 from tests.faults.fire.run import Fire
+from tests.support.cluster import Cluster
 
 
 def main() -> int:

@@ -19,8 +19,8 @@ import psycopg
 
 from outbox.transport import ListTransport
 from tests.faults.fire.work import OTHER, QUEUE, TABLES, Book, sender
-from tests.nursery import ROOT, Child
-from tests.waiting import eventually
+from tests.support.forkserver import ROOT, Child
+from tests.support.waiting import eventually
 
 PREFIX = "fire:"
 #: How long nothing may happen while something is left to do.

@@ -17,9 +17,10 @@ from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
 from tests.faults.soak.run import KINDS, LOST_COMMITS, BrokenOff, Soak
 from tests.proof.evidence import record
+from tests.support.paths import ROOT
 
 #: What a run has done, until it has done all.
-DONE = Path(__file__).parents[3] / "build/soak.json"
+DONE = ROOT / "build/soak.json"
 
 
 class Slice(NamedTuple):

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import psycopg
 
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer, postgres_servers
-from tests.faults.bouncer import Bouncer
-from tests.faults.proxy import Proxy, port_of, through
+from outbox.postgres import schema as schemas
 from tests.faults.soak.handlers import TABLES
 from tests.faults.soak.servers import Fault, connection_faults
-from tests.faults.standby import base_backup, hold_back, promote
-from tests.faults.wal import BARRIER, crash, wal_writer_suspended
-from tests.waiting import eventually
+from tests.support.bouncer import Bouncer
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.standby import base_backup, hold_back, promote
+from tests.support.waiting import eventually
+from tests.support.wal import BARRIER, crash, wal_writer_suspended
 
 #: Longest wait for a barrier. The consumers may still be recovering from the previous fault.
 _BARRIER_SECONDS = 2.0

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
-from tests.faults.chaos import LATEST, TOPIC
+from tests.support.relay_harness import LATEST, TOPIC
 
 #: `effects` has no unique constraint, so that a double effect is a row.
 TABLES = """

@@ -9,13 +9,13 @@ from typing import Any, LiteralString
 
 import redis
 
-from tests.faults.chaos import TOPIC, history_of, recorded
 from tests.faults.soak.database import Database
 from tests.faults.soak.servers import Servers
 from tests.faults.soak.witness import Witness
 from tests.faults.soak.writers import Writers
 from tests.proof import history
-from tests.waiting import eventually
+from tests.support.relay_harness import TOPIC, history_of, recorded
+from tests.support.waiting import eventually
 
 #: Events that the consumer has not processed.
 UNPROCESSED = """

@@ -17,13 +17,13 @@ from typing import Self
 import redis
 
 from outbox.embedded import redis_servers
-from tests.faults.chaos import TOPIC, Bench
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants
 from tests.faults.soak.servers import Clustered, Fault, Sentinels, Servers, Single
 from tests.faults.soak.witness import Witness
 from tests.faults.soak.writers import KEYS, Writers
-from tests.waiting import eventually
+from tests.support.relay_harness import TOPIC, Bench
+from tests.support.waiting import eventually
 
 WRITERS = 6
 #: How often rare faults come at most.

@@ -16,11 +16,11 @@ from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
 from outbox.transport.base import streams_of
-from tests.faults.chaos import TOPIC
-from tests.faults.cluster import Cluster
-from tests.faults.proxy import Proxy, port_of, through
-from tests.faults.sentinels import Watched
-from tests.waiting import eventually
+from tests.support.cluster import Cluster
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import TOPIC
+from tests.support.sentinels import Watched
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from tests.faults.soak.witness import Witness

@@ -15,9 +15,9 @@ from typing import Any
 
 import redis
 
-from tests.faults.chaos import seen
 from tests.faults.soak.servers import Servers
 from tests.proof.history import Event
+from tests.support.relay_harness import seen
 
 #: How soon a reader gives a server up, in seconds; faults wait for it.
 _TIMEOUT_SECONDS = 2.0

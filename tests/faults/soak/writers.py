@@ -9,8 +9,8 @@ import time
 import psycopg
 
 from outbox import Event, record
-from tests.faults.chaos import LATEST, TOPIC
 from tests.proof import history
+from tests.support.relay_harness import LATEST, TOPIC
 
 KEYS = 20
 

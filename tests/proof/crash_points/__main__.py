@@ -12,22 +12,21 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from multiprocessing.pool import Pool
-from pathlib import Path
 from typing import Any
 
 from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer
 from pytest_outbox import started
 from tests.faults import sabotage
-from tests.faults.wal import LAZY_WAL
 from tests.proof.crash_points import points
 from tests.proof.crash_points.points import Point, Verdict
 from tests.proof.crash_points.scenarios import SCENARIOS
 from tests.proof.crash_points.wire import Ended, Fate
 from tests.proof.crash_points.world import World
 from tests.proof.evidence import record
+from tests.support.paths import ROOT
+from tests.support.wal import LAZY_WAL
 
-_ROOT = Path(__file__).parents[3]
-_DONE = _ROOT / "build/crash-points"
+_DONE = ROOT / "build/crash-points"
 #: The share of a scenario's points that may be gone when they are tried, besides one.
 _MAY_MISS = 0.05
 _SABOTAGES = sabotage.RELAYS | sabotage.CONSUMERS
@@ -192,7 +191,7 @@ def _version() -> str:
     """Changes with the code that is tried, and with what tries it."""
     digest = hashlib.sha256()
     for folder in ("outbox", "consumer", "migrations", "tests/proof/crash_points"):
-        for path in sorted((_ROOT / folder).rglob("*")):
+        for path in sorted((ROOT / folder).rglob("*")):
             if path.suffix in (".py", ".lua"):
                 digest.update(path.read_bytes())
     return digest.hexdigest()[:12]

@@ -13,9 +13,9 @@ import psycopg
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order
-from consumer.dead_letters import choose, requeue
 from consumer.ledger import Operations, Selection
-from consumer.notes import wills
+from consumer.operations.dead_letters import choose, requeue
+from consumer.worker.shared_state import wills
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
 from tests.proof.crash_points.world import QUEUE, TOPIC, World, clerk, credit, limit

@@ -16,21 +16,21 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
-from consumer.notes import Note, Will, notes
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.shared_state import Note, Will, notes
 from outbox import Event, Job, record
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
+from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.settings import RelaySettings
-from tests.faults.bouncer import Bouncer
-from tests.faults.chaos import version_order
-from tests.faults.proxy import port_of
-from tests.faults.wal import wal_writer_suspended
 from tests.proof.crash_points.wire import Ended, Fate, Wires
+from tests.support.bouncer import Bouncer
+from tests.support.proxy import port_of
+from tests.support.relay_harness import version_order
+from tests.support.wal import wal_writer_suspended
 
 TOPIC, QUEUE = "accounts", "letters"
 #: Nothing but what is at hand is due within a run, so that each one has the same exchanges.

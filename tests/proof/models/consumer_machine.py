@@ -15,16 +15,17 @@ from hypothesis.stateful import invariant, precondition, rule
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Execute, Order, Reject, Retry, dead_letters, worker
+from consumer import Consumer, Envelope, Execute, Order, Reject, Retry, worker
 from consumer.ledger import Ledger, Operations, Selection
+from consumer.operations import dead_letters
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from outbox.envelope import uuid7
-from tests.faults.wal import wal_writer_suspended
 from tests.proof.models.place import Clock, Place
 from tests.proof.models.promises import Delivery, Effects
 from tests.proof.models.running import Mixed, one_of
 from tests.proof.models.stepped import Fate, SteppedWorker
+from tests.support.wal import wal_writer_suspended
 
 #: By type. There is no handler of "new" in the version that was deployed first.
 ORDERS = {"paid": "any", "counted": "any", "moved": "latest", "step": "next", "new": "any"}

@@ -11,11 +11,11 @@ from typing import Any
 import psycopg
 import redis
 
-from outbox import schema as schemas
 from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer
+from outbox.postgres import schema as schemas
 from pytest_outbox import _with_database, started
-from tests.faults.bouncer import Bouncer
-from tests.faults.wal import LAZY_WAL, crash
+from tests.support.bouncer import Bouncer
+from tests.support.wal import LAZY_WAL, crash
 
 
 class Clock:

@@ -11,10 +11,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 
 from outbox import Event as Recorded
-from outbox import partitions, record, relay, streams
+from outbox import record, relay
 from outbox.envelope import ROW
 from outbox.errors import StaleRelay
 from outbox.operations import new_epoch
+from outbox.postgres import partitions
+from outbox.relay import streams
 from outbox.settings import RelaySettings
 from outbox.store import Store
 from outbox.transport.base import stream_of, streams_of, topic_of

@@ -1,0 +1,196 @@
+"""The ``consumer jobs`` commands. Names and IDs must match exactly; an unknown one changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Annotated, Any
+
+import typer
+
+from consumer.cli.dead_letters import DryRun, Schema, print_list, run_steps
+from consumer.ledger import Operations, Selection
+from consumer.operations.dead_letters import Chosen, choose
+from consumer.operations.dead_letters import requeue as requeued
+from consumer.operations.jobs import FINISHED, OPEN, Desk, foreseen, opened, status_of
+from consumer.operations.jobs import cancel as cancelled
+from consumer.operations.views import ended, job_line, job_record, job_told, summary
+from consumer.settings import ConsumerSettings
+from outbox.cli import completion
+from outbox.cli.commands import Json, WrongCommandLine, warn_of_unknown_variables
+from outbox.retry import Stop
+from outbox.settings import RelaySettings
+
+app = typer.Typer(
+    name="jobs",
+    help="Inspect, cancel and requeue jobs.\n\n`outbox queues` lists the queues and their consumers. list "
+    "and show take a queue name; cancel and requeue take a consumer name, because they write to its "
+    "ledger.",
+    no_args_is_help=True,
+    add_completion=False,
+)
+
+Queue = Annotated[
+    str,
+    typer.Argument(
+        metavar="QUEUE", help="The queue's name, as shown by `outbox queues`.", autocompletion=completion.queues
+    ),
+]
+Name = Annotated[
+    str,
+    typer.Argument(
+        metavar="CONSUMER", help="The consumer's name (not MODULE:NAME).", autocompletion=completion.consumers
+    ),
+]
+Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Full job IDs.")]
+
+_SHOWN = 100
+
+
+@app.command("list")
+def list_jobs(
+    queue: Queue,
+    status: Annotated[
+        list[str] | None,
+        typer.Option(
+            help=f"Only {', '.join(OPEN)}, {' or '.join(FINISHED)} jobs (may be repeated); default: the first five."
+        ),
+    ] = None,
+    limit: Annotated[
+        int | None, typer.Option(min=1, help="Maximum jobs per status; default: 100, with --json all.")
+    ] = None,
+    as_json: Json = False,
+    schema: Schema = None,
+) -> None:
+    """List a queue's jobs without payloads: queued jobs in run order, finished jobs newest first. Changes nothing.
+
+    Waiting jobs (retries) and failed jobs (dead letters) come from the consumer's tables. Redis retains the last 1,000
+    completed and cancelled jobs.
+
+    Example: running jobs and their processes: consumer jobs list mail --status running
+    """
+    for each in status or ():
+        if each not in OPEN + FINISHED:
+            raise WrongCommandLine(f"--status: must be one of {', '.join(OPEN + FINISHED)}, is {each!r}")
+    chosen = list(dict.fromkeys(status or OPEN))
+    with _opened(schema) as desk:
+        desk.check_queue(queue)
+        if as_json:
+            print_list(summary(one) for each in chosen for one in islice(desk.jobs(queue, each), limit))
+            return
+        number = 0
+        for each in chosen:
+            for number_of_it, one in enumerate(desk.jobs(queue, each), 1):
+                if number_of_it > (limit or _SHOWN):
+                    typer.echo(f"these are the first {limit or _SHOWN:,} {each} ones: see --limit", err=True)
+                    break
+                typer.echo(job_line(one))
+                number += 1
+        if not number:
+            typer.echo(
+                f"queue {queue} has no {', '.join(chosen[:-1])}{' or ' * (len(chosen) > 1)}{chosen[-1]} jobs", err=True
+            )
+
+
+@app.command()
+def show(
+    queue: Queue,
+    id: Ids,
+    payload: Annotated[bool, typer.Option("--payload", help="Include field values and the result.")] = False,
+    as_json: Json = False,
+    schema: Schema = None,
+) -> None:
+    """Show job details from Redis and PostgreSQL: status, ledger outcome, next retry and dead letter.
+
+    Field values and the result require --payload. For completed or cancelled jobs, Redis retains the result but not the
+    payload. Changes nothing. Also works while Redis is unavailable.
+
+    Example: consumer jobs show mail 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --payload
+    """
+    with _opened(schema) as desk:
+        desk.check_queue(queue)
+        consumers = sorted(desk.owners[queue])
+        found = desk.all_known(id, consumers, [queue])
+        if as_json:
+            print_list(job_record(desk, queue, one, payload) for one in found)
+            return
+        for number, one in enumerate(found):
+            typer.echo("\n" * (number > 0) + "\n".join(job_told(desk, queue, one, payload)))
+
+
+@app.command()
+def cancel(
+    consumer: Name, id: Ids,
+    unseen: Annotated[
+        bool, typer.Option("--unseen", help="Accept unknown IDs, to cancel jobs that are not published yet.")
+    ] = False,
+    dry_run: DryRun = False, as_json: Json = False, schema: Schema = None,
+) -> None:  # fmt: skip
+    """Cancel jobs that have not started. Cannot be undone.
+
+    The cancellation is stored in the consumer's ledger, so it survives Redis data loss and republishing. Running jobs
+    continue. There is no confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt and repeat.
+
+    A queue that no consumer has opened (`-` in `outbox queues`) has no ledger yet. First start and stop a consumer for
+    it that has no handlers.
+
+    Exit code 0: cancelled; 1: failed or incomplete; 3: some jobs are running or already finished.
+
+    Example: consumer jobs cancel mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --dry-run
+    """
+    with _opened(schema) as desk:
+        desk.check_consumer(consumer)
+        queues = desk.queues_of(consumer)
+        found = desk.all_known(id, [consumer], queues, unseen=unseen)
+        operations, stayed, ends = Operations(consumer, desk.schema), False, []
+        for one in found:
+            end = (
+                foreseen(one, consumer)
+                if dry_run
+                else cancelled(desk.connection, operations, desk.lists, one.queue or queues[0], one.id)
+            )
+            stayed |= end.status != "cancelled"
+            ends.append({"id": str(one.id), "status": end.status, "before": end.before})
+            if not as_json:
+                typer.echo(f"{one.id}  {ended(end, one, consumer, dry_run)}")
+        if as_json:
+            print_list(ends)
+    if stayed:
+        raise typer.Exit(3)
+
+
+@app.command()
+def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = False, schema: Schema = None) -> None:
+    """Retry dead-lettered jobs immediately, with their original IDs and attempts reset.
+
+    Equivalent to `consumer dead requeue CONSUMER --id ID`, which can also filter by reason, type or time. There is no
+    confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt, repeat or run concurrently.
+
+    Exit code 0: done; 1: failed or incomplete; 3: some were skipped, for the reasons printed.
+
+    Example: consumer jobs requeue mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11
+    """
+    with _opened(schema) as desk:
+        desk.check_consumer(consumer)
+        found = desk.all_known(id, [consumer], desk.queues_of(consumer))
+        others = [one for one in found if not one.dead]
+        for one in others:
+            typer.echo(f"{one.id}  {status_of(one)}: is no dead letter", err=True)
+        operations, stopping = Operations(consumer, desk.schema), Stop()
+        selection = Selection(events=tuple(one.id for one in found if one.dead))
+        if selection.events or as_json:
+            chosen = choose(desk.connection, operations, selection) if selection.events else Chosen([], 0)
+            steps = requeued(desk.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
+            run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
+    if others:
+        raise typer.Exit(3)
+
+
+@contextmanager
+def _opened(schema: str | None) -> Iterator[Desk]:
+    warn_of_unknown_variables(ConsumerSettings, RelaySettings)
+    overrides: dict[str, Any] = {"schema_name": schema} if schema else {}
+    settings = ConsumerSettings(**overrides)
+    with opened(settings, settings.schema_name) as desk:
+        yield desk

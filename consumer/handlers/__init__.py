@@ -1,0 +1,370 @@
+"""The public API for defining a `Consumer` and its handlers."""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Any, TypeVar
+
+from consumer.handlers.payloads import Payload, payload_of, session_annotation
+from consumer.handlers.session_config import SessionConfig
+from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
+from outbox.errors import InvalidEvent, SettingsError
+from outbox.transport.base import CONSUMER_NAME
+
+Handler = Callable[[Any, Any], object]
+F = TypeVar("F", bound=Handler)
+
+
+class Order(enum.Enum):
+    """The order in which a handler receives the versions of a key."""
+
+    #: Every event once, in any order: for deltas ("50.00 more").
+    ANY = "any"
+    #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
+    LATEST = "latest"
+    #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
+    #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An
+    #: early event is parked until the gap closes.
+    NEXT = "next"
+
+
+@dataclass(frozen=True, slots=True)
+class Execute:
+    """A statement that a handler returns instead of executing it: ``return Execute(CREDIT, {"id": event.key})``.
+
+    It runs in the event's own transaction. It shares a round trip with the COMMIT if it is the handler's only
+    statement, it writes without RETURNING, and the handler has no time-out. Its row count is not checked.
+
+    Attributes:
+        statement: Any statement that the handler's session or connection accepts.
+        parameters: The statement's parameters, if any.
+    """
+
+    statement: Any
+    parameters: Any = None
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """The retry policy for failed events. Delays use PostgreSQL's clock.
+
+    Args:
+        attempts: Failed attempts after which an event is dead-lettered.
+        first_seconds: Delay after the first failure. It doubles with each failure. Jitter shortens it by up to 25%, to
+            spread out the retries of events that failed together.
+        longest_seconds: Maximum delay.
+        reject_on: Exceptions that dead-letter the event immediately, like `consumer.Reject`.
+        retry_on: Transient exceptions, such as a service outage. They are retried indefinitely, do not count as
+            attempts, and take precedence over `reject_on`. Deadlocks and serialization failures are always transient.
+            Lost database connections always count separately, up to CONSUMER_MAX_DELIVERIES.
+    """
+
+    attempts: int = 8
+    first_seconds: float = 1.0
+    longest_seconds: float = 600.0
+    reject_on: tuple[type[Exception], ...] = ()
+    retry_on: tuple[type[Exception], ...] = ()
+
+    def __post_init__(self) -> None:
+        if type(self.attempts) is not int or not 1 <= self.attempts <= 10_000:
+            raise SettingsError(f"Retry: attempts must be 1 to 10,000, is {self.attempts!r}")
+        for name in ("first_seconds", "longest_seconds"):
+            seconds = getattr(self, name)
+            if not isinstance(seconds, int | float) or not 0 < seconds <= _DAY_SECONDS:
+                raise SettingsError(f"Retry: {name} must be more than 0 and at most a day (86,400), is {seconds!r}")
+        if self.first_seconds > self.longest_seconds:
+            raise SettingsError(
+                f"Retry: first_seconds is {self.first_seconds}, longer than longest_seconds, {self.longest_seconds}"
+            )
+        for name in ("reject_on", "retry_on"):
+            kinds = getattr(self, name)
+            if not isinstance(kinds, tuple) or not all(isinstance(k, type) and issubclass(k, Exception) for k in kinds):
+                raise SettingsError(f"Retry: {name} must be a tuple of exception classes, is {kinds!r}")
+
+    def pause_seconds(self, tries: int) -> float:
+        """Return the backoff delay after `tries` consecutive failures."""
+        pause = min(self.first_seconds * 2.0 ** min(tries - 1, 60), self.longest_seconds)
+        return pause * random.uniform(0.75, 1)
+
+
+#: The minimum ledger retention.
+_DAY_SECONDS = 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Registered:
+    """A handler and its options.
+
+    Attributes:
+        payload: The payload type from its annotation.
+    """
+
+    function: Handler
+    order: Order = Order.ANY
+    raw: bool = False
+    batch: bool = False
+    retry: Retry = Retry()
+    timeout_seconds: float | None = None
+    asynchronous: bool = False
+    payload: Payload | None = None
+    session: SessionConfig = field(default_factory=SessionConfig)
+
+    def typed(self, event: Envelope) -> Envelope:
+        """Return the event with its payload converted to the annotated type.
+
+        Raises:
+            PayloadMismatch: The payload does not match that type.
+        """
+        return self.payload.typed(event) if self.payload else event
+
+
+class Consumer:
+    """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`).
+
+    The name identifies the Redis consumer group and the consumer's ledger rows.
+
+    Args:
+        name: Up to 100 letters, digits and ``._/-``. Renaming creates a new consumer that starts from the beginning.
+        topics: The topics to read.
+        queues: The queues to read, instead of topics. A queue has one consumer.
+        retry: The default retry policy for its handlers.
+        session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
+            Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
+
+    Attributes:
+        topics: The topic names. Queues appear with their prefix (``queue/mail``).
+
+    Raises:
+        SettingsError: The name, a topic or a queue is invalid, or both topics and queues are given.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        topics: Iterable[str] = (),
+        queues: Iterable[str] = (),
+        retry: Retry | None = None,
+        session_factory: Callable[..., Any] | None = None,
+    ) -> None:
+        if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
+            raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
+        self.name = name
+        for what, given in (("topics", topics), ("queues", queues)):
+            if isinstance(given, str):
+                raise SettingsError(f"{what}: must be a list of {what}, not one string")
+        topics, queues = list(topics), list(queues)
+        if topics and queues:
+            raise SettingsError(
+                f"consumer {name}: has topics or queues, not both; make another Consumer for the queues"
+            )
+        self.has_queues = bool(queues)
+        what = "queues" if queues else "topics"
+        try:
+            names = [f"{QUEUE_PREFIX}{queue}" for queue in queues] or topics
+            self.topics = tuple(dict.fromkeys(check_topic(topic) for topic in names))
+        except InvalidEvent as error:
+            raise SettingsError(f"{what}: one {error.rule}") from None
+        if not self.topics:
+            raise SettingsError(f"consumer {name}: needs at least one topic or queue")
+        if not queues and any(map(is_queue, self.topics)):
+            raise SettingsError(f"topics: one is a queue's; say queues=[…], and its name without {QUEUE_PREFIX}")
+        self.retry = self._checked(retry) or Retry()
+        self.session_config = SessionConfig.from_factory(session_factory)
+        self._handlers: dict[str, Registered] = {}
+        self._ignored: set[str] = set()
+
+    def on(
+        self,
+        type: str,
+        *,
+        order: Order = Order.ANY,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Callable[[F], F]:
+        """Register the handler of an event type: ``handler(event, session)``.
+
+        Each call has its own transaction, which also writes the ledger row, and a new Session of the annotated class.
+        ``session.commit()`` flushes, but the transaction commits when the handler returns. If the handler raises or
+        rolls back, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters it.
+
+        The handler may return its last statement as an `Execute`, which saves a round trip.
+
+        An ``async def`` handler gets an AsyncSession in the same transaction. If the event is annotated with
+        ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are dead-lettered immediately.
+
+        Args:
+            type: The exact event type.
+            order: See `Order`.
+            raw: Pass the psycopg connection instead of a SQLAlchemy Session.
+            retry: Overrides the consumer's retry policy.
+            timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried
+                according to `retry`. Default: no limit.
+
+        Raises:
+            SettingsError: The type is already handled or ignored; the function does not take two arguments, is a
+                generator, or is async with `raw` or without greenlet; or an annotation or argument is invalid.
+        """
+        return self._register("on", type, retry, timeout_seconds, order=order, raw=raw)
+
+    def on_batch(
+        self,
+        type: str,
+        *,
+        order: Order = Order.ANY,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Callable[[F], F]:
+        """Register a batch handler for set-based statements: ``handler(events, session)``.
+
+        The events share one transaction, so row locks are held for the whole batch. They are sorted by key, each key in
+        stream order; with `Order.LATEST`, only the newest event of each key is passed. A batch never changes the order
+        of one key's events of different types. If the handler raises, the transaction is rolled back and each half is
+        retried, until the failing events are isolated. Annotate typed payloads as ``list[Envelope[Payment]]``.
+
+        Raises:
+            SettingsError: As for `on`, or the order is `Order.NEXT`, where a failure must block later events.
+        """
+        if order is Order.NEXT:
+            raise SettingsError(f"consumer {self.name}: on_batch cannot have Order.NEXT, on can")
+        return self._register("on_batch", type, retry, timeout_seconds, order=order, raw=raw)
+
+    def job(
+        self,
+        type: str,
+        *,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+        raw: bool = False,
+    ) -> Callable[[F], F]:
+        """Register the handler of a job type: ``handler(job, session)``. This is the equivalent of `on` for queues.
+
+        The return value (any valid payload, up to 64 KiB of JSON) is the job's result, available to operators and
+        through `outbox.jobs.state`. Changes in the session's database take effect once. External effects, such as
+        emails or charges, may repeat if the process dies before the commit: use the job's ID as an idempotency key.
+
+        Raises:
+            SettingsError: As for `on`, or the consumer reads topics.
+        """
+        return self._register("job", type, retry, timeout_seconds, raw=raw)
+
+    def _register(
+        self,
+        method: str,
+        type: str,
+        retry: Retry | None,
+        timeout_seconds: float | None,
+        *,
+        order: Order = Order.ANY,
+        raw: bool = False,
+    ) -> Callable[[F], F]:
+        self._check_type(type)
+        if (method == "job") != self.has_queues:
+            raise SettingsError(
+                f"consumer {self.name}: {method} is for consumers of {'topics' if self.has_queues else 'queues'}"
+                + (", job for those of queues" if self.has_queues else ", on and on_batch for those of topics")
+            )
+        if not isinstance(order, Order):
+            raise SettingsError(
+                f"consumer {self.name}: order must be Order.ANY, Order.LATEST or Order.NEXT, is {order!r}"
+            )
+        if timeout_seconds is not None and not (
+            isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= _DAY_SECONDS
+        ):
+            raise SettingsError(
+                f"consumer {self.name}: timeout_seconds must be more than 0 and at most a day (86,400), is "
+                f"{timeout_seconds!r}"
+            )
+        retry = self._checked(retry) or self.retry
+
+        def register(function: F) -> F:
+            if type in self._handlers or type in self._ignored:
+                raise SettingsError(f"consumer {self.name}: {type!r} has a handler already or is ignored")
+            try:
+                asynchronous = _is_asynchronous(function, raw)
+                payload = payload_of(function, method == "on_batch")
+            except SettingsError as error:
+                name = getattr(function, "__qualname__", function)
+                raise SettingsError(
+                    f"consumer {self.name}: the handler of {type!r}, {name}, {error}"
+                ) from error.__cause__
+            session = self.session_config.with_class(session_annotation(function))
+            self._handlers[type] = Registered(
+                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session
+            )
+            return function
+
+        return register
+
+    def _checked(self, retry: Retry | None) -> Retry | None:
+        if retry is not None and not isinstance(retry, Retry):
+            raise SettingsError(f"consumer {self.name}: retry must be a Retry, is {retry!r}")
+        return retry
+
+    def ignore(self, *types: str) -> None:
+        """Acknowledge events of these types without processing them.
+
+        Events that are neither handled nor ignored are parked for CONSUMER_NO_HANDLER_SECONDS, then dead-lettered.
+
+        Raises:
+            SettingsError: A type already has a handler.
+        """
+        for type in types:
+            self._check_type(type)
+            if type in self._handlers:
+                raise SettingsError(f"consumer {self.name}: {type!r} has a handler already")
+            self._ignored.add(type)
+
+    @property
+    def longest_timeout_seconds(self) -> float:
+        """The longest handler timeout, or 0 if none is set."""
+        return max((handler.timeout_seconds or 0.0 for handler in self._handlers.values()), default=0.0)
+
+    @property
+    def types(self) -> list[str]:
+        """The types that have a handler or are ignored."""
+        return [*self._handlers, *self._ignored]
+
+    @property
+    def asynchronous(self) -> bool:
+        """Whether any handler is async."""
+        return any(handler.asynchronous for handler in self._handlers.values())
+
+    def handler(self, type: str) -> Registered | None:
+        """The handler of a type, or None."""
+        return self._handlers.get(type)
+
+    def ignores(self, type: str) -> bool:
+        """Whether events of the type are to be acknowledged without doing anything."""
+        return type in self._ignored
+
+    def _check_type(self, type: str) -> None:
+        if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
+            raise SettingsError(f"consumer {self.name}: an event type has 1 to {MAX_NAME} characters, is {type!r}")
+
+
+def _is_asynchronous(function: object, raw: bool) -> bool:
+    """Return whether calling the function creates a coroutine.
+
+    Raises:
+        SettingsError: It is a generator, or it is async with `raw` or without greenlet.
+    """
+    called = getattr(function, "__call__", None)  # noqa: B004 - the method itself may be async
+    if any(
+        kind(each) for kind in (inspect.isgeneratorfunction, inspect.isasyncgenfunction) for each in (function, called)
+    ):
+        raise SettingsError("is a generator: its body would never run")
+    if not any(map(inspect.iscoroutinefunction, (function, called))):
+        return False
+    if raw:
+        raise SettingsError("is async, and cannot be raw: there is one connection, and psycopg's own blocks")
+    if find_spec("greenlet") is None:
+        raise SettingsError("is async: that needs greenlet (pip install greenlet)")
+    return True

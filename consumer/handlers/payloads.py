@@ -1,0 +1,333 @@
+"""Decode payloads as the type in a handler's annotation.
+
+Use ``Envelope[Payment]`` for `Consumer.on` and ``list[Envelope[Payment]]`` for `Consumer.on_batch`. msgspec decodes
+dataclasses, Structs and its other supported types strictly, without coercing strings to numbers. Pydantic validates its
+own models and dataclasses as configured, even when they are nested in other types.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import dataclasses
+import functools
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime, time
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+from msgspec import inspect as types
+
+from consumer.handlers.pydantic_reader import LOSSLESS, PydanticReader
+from outbox.envelope import Envelope, is_json
+from outbox.envelope.pydantic_json import is_pydantic
+from outbox.errors import PayloadMismatch, SettingsError
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    #: Python 3.14 evaluates annotations on access, and some may name types imported only for type checking.
+    _signature = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    _signature = inspect.signature
+
+_LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
+_ANY = types.AnyType()
+#: The only msgspec message that quotes the payload.
+_QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
+_PLACE = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
+
+
+class Payload:
+    """A payload type and its decoder.
+
+    Raises:
+        SettingsError: The type cannot be decoded from a payload.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self._read = _reader(kind)
+
+    def typed(self, event: Envelope) -> Envelope:
+        """Return the event with its payload converted to the type.
+
+        Raises:
+            PayloadMismatch: The payload does not match. The message gives the path and rule, never the value.
+        """
+        if self.kind is bytes:
+            if is_json(event.content_type):
+                raise PayloadMismatch("payload", f"is {event.content_type}, the handler wants bytes")
+            return event
+        if not is_json(event.content_type):
+            raise PayloadMismatch("payload", f"is {event.content_type}, the handler wants JSON")
+        try:
+            return msgspec.structs.replace(event, payload=self._read(event.data))
+        except PayloadMismatch:
+            raise
+        except Exception as error:  # a custom validator, whose message may quote the value
+            raise PayloadMismatch("payload", f"is refused by its type: {type(error).__name__}") from None
+
+
+def _reader(kind: Any) -> Callable[[bytes], Any]:
+    if _is_pydantics(kind):
+        return PydanticReader(kind).read
+    try:
+        return _by_msgspec(kind)
+    except TypeError:  # msgspec supports no union of models, for example
+        if not _contains_pydantic(kind, set()):
+            raise
+        return PydanticReader(kind).read
+
+
+def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
+    decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
+    info = types.type_info(kind)
+    parts = set()
+    readers = {}
+    for part in _parts(info, set()):
+        if cls := _pydantic_class(part):
+            readers[cls] = PydanticReader(cls)
+        elif isinstance(part, types.CustomType):
+            raise SettingsError(f"no JSON is a {part.cls.__qualname__}")
+        parts.add(type(part))
+    delicate = not parts.isdisjoint({types.DecimalType, types.DateTimeType, types.TimeType})
+
+    def read(data: bytes) -> Any:
+        try:
+            if readers:
+                prepared = _read_nested(info, LOSSLESS.decode(data), "payload", readers)
+                value = msgspec.convert(prepared, kind, str_keys=True)
+            else:
+                value = decoder.decode(data)
+        except msgspec.ValidationError as error:
+            raise _mismatch(error) from None
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise PayloadMismatch("payload", f"cannot be read: {error}") from None
+        if delicate:
+            _refuse_ambiguous(value, "payload")
+        return value
+
+    return read
+
+
+def _read_nested(info: types.Type, value: Any, path: str, readers: Mapping[Any, PydanticReader]) -> Any:
+    """Replace the pydantic parts of decoded JSON with validated objects, which `msgspec.convert` passes through."""
+    options = _options(info)
+    for option in options:
+        if cls := _pydantic_class(option):
+            # In a union, a dataclass takes objects; a model can only be combined with None.
+            is_model = isinstance(option, types.CustomType)
+            if len(options) == 1 or isinstance(value, dict) or (is_model and value is not None):
+                return readers[cls].read(msgspec.json.encode(value), path)
+        elif isinstance(value, dict) and (fields := _field_types(option, value)):
+            return {
+                key: _read_nested(
+                    fields.get(key, _ANY),
+                    item,
+                    f"{path}.{key}" if hasattr(option, "fields") else f"{path}[...]",
+                    readers,
+                )
+                for key, item in value.items()
+            }
+        elif isinstance(value, list) and (items := dict(enumerate(_item_types(option, value)))):
+            return [_read_nested(items.get(n, _ANY), item, f"{path}[{n}]", readers) for n, item in enumerate(value)]
+    if isinstance(value, msgspec.Raw) and types.DecimalType() in options:
+        return Decimal(bytes(value).decode())
+    return msgspec.json.decode(msgspec.json.encode(value))
+
+
+def _options(info: types.Type) -> list[types.Type]:
+    """Return the members of a union, or the type itself, without metadata."""
+    if isinstance(info, types.Metadata):
+        return _options(info.type)
+    return [each for member in info.types for each in _options(member)] if isinstance(info, types.UnionType) else [info]
+
+
+def _field_types(info: types.Type, value: dict[str, Any]) -> dict[str, types.Type]:
+    """Return the types of a JSON object's values; empty if `info` does not describe the object."""
+    if isinstance(info, types.DictType):
+        return dict.fromkeys(value, info.value_type)
+    if isinstance(info, types.StructType) and info.tag_field and value.get(info.tag_field, info.tag) != info.tag:
+        return {}
+    return {field.encode_name: field.type for field in getattr(info, "fields", ())}
+
+
+def _item_types(info: types.Type, value: list[Any]) -> list[types.Type]:
+    """Return the types of a JSON array's items; empty if `info` does not describe the array."""
+    if isinstance(info, types.CollectionType):
+        return [info.item_type] * len(value)
+    if isinstance(info, types.TupleType):
+        return list(info.item_types)
+    if isinstance(info, types.NamedTupleType) or (isinstance(info, types.StructType) and info.array_like):
+        items = [field.type for field in info.fields]
+        tag = getattr(info, "tag", None)
+        return items if tag is None else [_ANY, *items] if value[:1] == [tag] else []
+    return []
+
+
+def _pydantic_class(info: object) -> Any:
+    """Return the pydantic class that a msgspec type description stands for, or None."""
+    cls = getattr(info, "cls", None)
+    return cls if is_pydantic(typing.get_origin(cls) or cls) else None
+
+
+def _parts(info: object, seen: set[int]) -> Iterator[object]:
+    """Yield a type description and each nested one once, excluding the fields of pydantic classes."""
+    if isinstance(info, tuple):
+        for each in info:
+            yield from _parts(each, seen)
+    elif isinstance(info, types.Type | types.Field) and id(info) not in seen:
+        seen.add(id(info))
+        yield info
+        for name in () if _pydantic_class(info) else info.__struct_fields__:
+            yield from _parts(getattr(info, name), seen)
+
+
+def _mismatch(error: msgspec.ValidationError) -> PayloadMismatch:
+    text, path = str(error), ""
+    if place := _PLACE.fullmatch(text):
+        text, key, path = place.groups()
+        path += ".<key>" if key else ""
+    if error.__cause__ is not None:  # raised by the type's own check
+        text = f"is refused by its type: {type(error.__cause__).__name__}"
+    return PayloadMismatch(f"payload{path}", _QUOTING.sub(r"\1", text)[:200])
+
+
+def _refuse_ambiguous(value: Any, path: str) -> None:
+    """Reject naive datetimes and times, and non-finite decimals."""
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            raise PayloadMismatch(path, "Expected a finite decimal")
+    elif isinstance(value, datetime | time):
+        if value.tzinfo is None:
+            raise PayloadMismatch(path, f"Expected `{type(value).__name__}` with a timezone component")
+    elif isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            _refuse_ambiguous(getattr(value, name), f"{path}.{name}")
+    elif dataclasses.is_dataclass(value) and not is_pydantic(type(value)):
+        for field in dataclasses.fields(value):
+            _refuse_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}")
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            _refuse_ambiguous(key, f"{path}.<key>")
+            _refuse_ambiguous(item, f"{path}[...]")
+    elif isinstance(value, list | tuple | set | frozenset):
+        for index, item in enumerate(value):
+            _refuse_ambiguous(item, f"{path}[{index}]")
+
+
+def _is_pydantics(kind: Any) -> bool:
+    """Whether a type is a pydantic model or dataclass, or consists of such (``Deposit | Refund``)."""
+    return is_pydantic(typing.get_origin(kind) or kind) or any(map(_is_pydantics, typing.get_args(kind)))
+
+
+def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
+    """Return whether a pydantic class occurs in a type's arguments or fields, at any depth."""
+    parts = list(typing.get_args(kind))
+    cls = typing.get_origin(kind) or kind
+    if is_pydantic(cls):
+        return True
+    if hasattr(cls, "__value__"):  # an alias declared with the `type` statement
+        members = [cls.__value__]
+    else:
+        members = list(typing.get_type_hints(cls).values()) if isinstance(cls, type) else []
+    if members and cls not in seen:
+        seen.add(cls)
+        parts += members
+    return any(_contains_pydantic(part, seen) for part in parts)
+
+
+# --- annotations ---------------------------------------------------------------------------------------------------
+
+
+def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
+    """Return the payload type from a handler's annotation, or None if it specifies none.
+
+    Raises:
+        SettingsError: The handler does not take two arguments, or its annotation is unresolvable or invalid.
+    """
+    if not callable(function):
+        raise SettingsError("cannot be called")
+    try:
+        signature = _signature(function)
+    except (TypeError, ValueError):  # some builtins have no signature
+        return None
+    wanted = "(events, session)" if batch else "(event, session)"
+    try:
+        signature.bind(None, None)
+    except TypeError as error:
+        raise SettingsError(f"must take two positional arguments, {wanted}: {error}") from None
+    first = next(iter(signature.parameters.values()))
+    if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
+        return None
+    annotation = _resolved(function, first)
+    events = annotation
+    if typing.get_origin(annotation) in _LISTS:
+        if not batch:
+            raise SettingsError(
+                f"gets one event, but {first.name} is annotated with {_shown(annotation)}: on_batch gives many"
+            )
+        (events,) = typing.get_args(annotation)
+    elif batch and (events is Envelope or typing.get_origin(events) is Envelope):
+        raise SettingsError(f"gets many events: annotate {first.name} with list[{_shown(annotation)}]")
+    if isinstance(events, type) and events is not Envelope and _is_payload(events):
+        raise SettingsError(f"gets envelopes: annotate {first.name} with Envelope[{_shown(events)}]")
+    if typing.get_origin(events) is not Envelope:
+        return None
+    (kind,) = typing.get_args(events)
+    if kind in (Any, object) or isinstance(kind, typing.TypeVar):
+        return None
+    try:
+        return Payload(kind)
+    except Exception as error:
+        raise SettingsError(f"{_shown(kind)} cannot be the type of a payload: {error}") from error
+
+
+def session_annotation(function: Callable[..., object]) -> Any:
+    """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
+    try:
+        return _resolved(function, list(_signature(function).parameters.values())[1])
+    except (TypeError, ValueError, IndexError, SettingsError):
+        return None
+
+
+def _is_payload(kind: type) -> bool:
+    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or _is_pydantics(kind)
+
+
+def _resolved(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
+    """Resolve only this parameter's annotation: others may name types imported only for type checking."""
+    alone = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+    try:
+        return typing.get_type_hints(alone, _globals(function), include_extras=True)[parameter.name]
+    except Exception as error:
+        raise SettingsError(
+            f"the annotation of {parameter.name}, {_shown(parameter.annotation)}, cannot be resolved where the function is "
+            f"defined ({type(error).__name__}: {error}); import its types there at run time"
+        ) from error
+
+
+def _globals(function: Any) -> dict[str, Any]:
+    """Return a function's globals, unwrapping partials, methods, callable objects and decorators."""
+    while not (inspect.isfunction(function) and not hasattr(function, "__wrapped__")):
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif inspect.ismethod(function):
+            function = function.__func__
+        elif not inspect.isfunction(method := type(function).__call__):
+            return {}
+        else:
+            function = method
+    return function.__globals__
+
+
+def _shown(annotation: Any) -> str:
+    return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)

@@ -1,0 +1,93 @@
+"""Idempotency keys for webhooks, cron jobs and requests.
+
+A key is a ledger row with ``once:<scope>`` as the consumer and a UUIDv5 of the key as the event ID. That is not a valid
+consumer name, so neither consumers nor `consumer reconcile` mistake a key for an event.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+from psycopg.rows import tuple_row
+
+from consumer import ledger
+from outbox.errors import InvalidKey, SettingsError
+from outbox.postgres.drivers import Caller, connection_of, explained, refuse_autocommit, run_sync
+from outbox.settings import check_schema
+from outbox.transport.base import CONSUMER_NAME
+
+if TYPE_CHECKING:
+    from outbox.postgres.drivers import AsyncCaller
+
+MAX_KEY: Final = 1000  #: characters
+
+#: The UUIDv5 namespace. Never change it: every stored key would appear new.
+_NAMESPACE: Final = uuid.UUID("2ac2010a-9e97-4fa6-a7c6-27fbe93ad475")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+
+
+def first_time(session: Caller, scope: str, key: str, *, schema: str = "public") -> bool:
+    """Return whether `key` is new: True in exactly one committed transaction.
+
+    Call it first and, if it returns True, do the work in the same transaction. A concurrent call with the same key
+    blocks, then returns False if this transaction commits, or True if it rolls back or its process dies.
+
+    The wait is unlimited unless ``lock_timeout`` is set (``SET LOCAL lock_timeout = '5s'``). After a timeout the result
+    is unknown and the transaction must be rolled back. At REPEATABLE READ and above, the blocked call fails with
+    SQLSTATE 40001 instead of returning False: retry its transaction.
+
+    Keys are retained as long as the schema's consumers retain events (``CONSUMER_LEDGER_RETENTION_DAYS``, 30 by
+    default), or indefinitely in a schema without consumers.
+
+    Args:
+        session: A SQLAlchemy Session or Connection, or a psycopg 3 or Django connection. A Session is not flushed.
+        scope: An independent namespace for keys, such as ``payment-webhooks``. Up to 100 letters, digits and ``._/-``.
+        key: 1 to 1,000 characters, compared exactly, without Unicode normalization.
+        schema: The ledger's schema (see `consumer migrate`).
+
+    Raises:
+        InvalidKey: The scope or key is invalid. Nothing was sent to the database.
+        NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
+        SchemaError: The schema has no ledger. The message names the command to run.
+        SettingsError: `schema` is invalid, or the database is not PostgreSQL.
+    """
+    arguments = _arguments(scope, key)
+    statement = ledger.claim_key(check_schema(schema))
+    connection = connection_of(session, "first_time")
+    if not isinstance(connection, psycopg.Connection) and connection.dialect.name != "postgresql":
+        raise SettingsError(f"first_time needs PostgreSQL, not {connection.dialect.name}")
+    with explained("consumer", schema):
+        if isinstance(connection, psycopg.Connection):
+            return connection.cursor(row_factory=tuple_row).execute(statement, arguments).fetchone() is not None
+        return connection.exec_driver_sql(statement, arguments).first() is not None
+
+
+async def first_time_async(session: AsyncCaller, scope: str, key: str, *, schema: str = "public") -> bool:
+    """`first_time` for an AsyncSession, AsyncConnection or psycopg 3 AsyncConnection."""
+    if not isinstance(session, psycopg.AsyncConnection):
+        return await run_sync(session, "first_time_async", lambda sync: first_time(sync, scope, key, schema=schema))
+    arguments = _arguments(scope, key)
+    statement = ledger.claim_key(check_schema(schema))
+    refuse_autocommit(session)
+    with explained("consumer", schema):
+        cursor = await session.cursor(row_factory=tuple_row).execute(statement, arguments)
+        return await cursor.fetchone() is not None
+
+
+def _arguments(scope: Any, key: Any) -> dict[str, Any]:
+    if not isinstance(scope, str) or not CONSUMER_NAME.fullmatch(scope):
+        raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, is {ascii(scope)[:80]}")
+    if not isinstance(key, str):
+        raise InvalidKey("key", f"must be a string, is {type(key).__name__}: say how it is to be written")
+    if not 1 <= len(key) <= MAX_KEY:
+        raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, has {len(key)}")
+    if _CONTROL.search(key):
+        raise InvalidKey("key", "must not contain control characters")
+    try:
+        key.encode()
+    except UnicodeEncodeError:
+        raise InvalidKey("key", "has a lone surrogate, which UTF-8 cannot hold") from None
+    return {"name": f"once:{scope}", "id": uuid.uuid5(_NAMESPACE, key)}

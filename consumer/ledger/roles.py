@@ -1,0 +1,42 @@
+"""Privileges on the consumer's tables. `outbox.postgres.roles` generates the script."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from outbox.postgres.roles import Rights, Role, both
+
+#: Privileges for consuming, excluding those that handlers need on application tables.
+CONSUMING: Final[Rights] = {
+    "consumer_schema_version": "SELECT",
+    "processed_messages": "SELECT, INSERT, UPDATE, DELETE",
+    "entity_versions": "SELECT, INSERT, UPDATE",
+    "message_failures": "SELECT, INSERT, UPDATE, DELETE",
+    "dead_letters": "SELECT, INSERT",
+    "consumer_retention": "SELECT, INSERT, UPDATE, DELETE",
+}
+#: Additional privileges for retention cleanup.
+UPKEEP: Final[Rights] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
+DEAD_LETTERS: Final[Rights] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
+
+_READING: Final[Rights] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
+#: Requeue, discard, cancel and forget. Locking a row requires UPDATE.
+_OPERATING: Final[Rights] = {
+    "processed_messages": "INSERT, UPDATE, DELETE",
+    "message_failures": "INSERT, UPDATE, DELETE",
+    "dead_letters": "UPDATE, DELETE",
+    "consumer_retention": "DELETE",
+}
+
+#: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.
+ROLES: Final[Mapping[str, Role]] = {
+    "consumer": Role(
+        "runs `consumer run`", both(CONSUMING, both(UPKEEP, DEAD_LETTERS)), owns="processed_messages"
+    ),
+    "relay": Role("compares how long the ledger remembers", {"consumer_retention": "SELECT"}),
+    "operator": Role(
+        "requeues and discards dead letters, cancels jobs", both(_READING, _OPERATING), sees_sessions=True
+    ),
+    "monitor": Role("looks, payloads included, and changes nothing", _READING, sees_sessions=True),
+}  # fmt: skip

@@ -1,0 +1,1 @@
+"""Operator tasks: dead letters, jobs, reconciliation and diagnostics."""

@@ -1,0 +1,238 @@
+"""Requeue and discard dead letters.
+
+Both use one short transaction per page, so they can be interrupted and run again. The selection is fixed at the start,
+so that events that fail again are not requeued endlessly.
+
+The ledger prevents duplicate effects. Requeue skips and counts a dead letter if its event is already applied or
+waiting, or if another transaction has locked it.
+"""
+
+from __future__ import annotations
+
+import enum
+import uuid
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import psycopg
+
+from consumer.ledger import Connection, Operations, Selection
+from outbox.retry import Stop
+
+#: Dead letters per transaction.
+_PAGE = 200
+#: Lock timeout, for when a consumer is processing a dead event whose ledger row was purged.
+_PATIENCE_SECONDS = 2.0
+#: Maximum (reason, type) pairs and example numbers to report.
+_KINDS, _EXAMPLES = 20, 20
+
+
+class Kept(enum.StrEnum):
+    """The reason a dead letter was skipped."""
+
+    CUT = "cut"  # stored truncated
+    DONE = "done"  # its event was applied, or a newer one was
+    WAITING = "waiting"  # its event is already scheduled for retry
+    BUSY = "busy"  # another transaction holds its ledger row
+    GONE = "gone"  # requeued, deleted or locked by another transaction
+
+
+#: Skip reason by dead letter number; None if not skipped.
+_Ends = dict[int, Kept | None]
+
+
+@dataclass(slots=True)
+class Chosen:
+    """The dead letters selected for a command.
+
+    Attributes:
+        kinds: Up to 20 (reason, type, count) tuples, most frequent first.
+        held_back: Number of later events of the same keys that are parked on a version gap.
+    """
+
+    kinds: list[tuple[str, str | None, int]]
+    held_back: int
+    _numbers: array[int] = field(default_factory=lambda: array("q"))
+    _first: bytearray = field(default_factory=bytearray)
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def pages(self) -> Iterator[tuple[list[int], list[int]]]:
+        """Yield each page's numbers, and the subset that are first for their key."""
+        for start in range(0, len(self._numbers), _PAGE):
+            numbers = self._numbers[start : start + _PAGE].tolist()
+            first = self._first[start : start + _PAGE]
+            yield numbers, [number for number, is_first in zip(numbers, first, strict=True) if is_first]
+
+
+@dataclass(slots=True)
+class Progress:
+    """A command's progress.
+
+    Attributes:
+        seen: Dead letters examined.
+        done: Dead letters requeued or discarded; in a dry run, those that would be.
+        kept: Skipped dead letters, counted by reason.
+        examples: The first dead letter numbers for each skip reason.
+    """
+
+    seen: int = 0
+    done: int = 0
+    kept: Counter[Kept] = field(default_factory=Counter)
+    examples: dict[Kept, list[int]] = field(default_factory=dict)
+
+    def _add(self, ends: _Ends) -> None:
+        self.seen += len(ends)
+        for number, why in ends.items():
+            if why is None:
+                self.done += 1
+                continue
+            self.kept[why] += 1
+            examples = self.examples.setdefault(why, [])
+            if len(examples) < _EXAMPLES:
+                examples.append(number)
+
+
+def choose(connection: Connection, operations: Operations, selection: Selection, *, by_version: bool = False) -> Chosen:
+    """Resolve a selection to a fixed list of dead letters.
+
+    Args:
+        connection: In autocommit mode.
+        by_version: Sort each key by version, so that its first event can skip a gap.
+    """
+    with connection.transaction():
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        kinds, held_back = operations.kinds(connection, selection, _KINDS), operations.held_back(connection, selection)
+        chosen = Chosen(kinds, held_back)
+        for number, first in operations.numbers(connection, selection, by_version):
+            chosen._numbers.append(number)
+            chosen._first.append(first)
+    return chosen
+
+
+def requeue(
+    connection: Connection,
+    operations: Operations,
+    chosen: Chosen,
+    *,
+    past_gap: bool = False,
+    dry_run: bool = False,
+    stopping: Stop | None = None,
+) -> Iterator[Progress]:
+    """Schedule dead letters for immediate retry with attempts reset. Runs lazily, yielding after each page.
+
+    Args:
+        connection: In autocommit mode.
+        past_gap: Each key's first event (see `choose`) does not wait for missing versions.
+        dry_run: Count without changing anything.
+        stopping: Checked between pages.
+
+    Raises:
+        psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
+    """
+
+    def step(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
+        ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
+        wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
+        for number, event_id, cut in operations.hold(connection, numbers, lock=not dry_run):
+            twice = event_id is not None and event_id in wanted
+            ends[number] = Kept.CUT if cut else Kept.WAITING if twice else None
+            if not cut and not twice:
+                wanted[event_id or number] = number
+        ids = {event_id for event_id in wanted if isinstance(event_id, uuid.UUID)}
+        outcomes = operations.outcomes(connection, ids, lock=False)
+        forgotten = set[uuid.UUID]()
+        if not dry_run:
+            forgotten = operations.expect(connection, ids - outcomes.keys())
+            outcomes = operations.outcomes(connection, ids, lock=True)
+        for event_id in ids - forgotten:
+            outcome = outcomes.get(event_id, "dead" if dry_run else None)
+            if outcome != "dead":
+                ends[wanted[event_id]] = _REASONS.get(outcome, Kept.DONE)
+        ready = [number for number, end in ends.items() if end is None]
+        if not dry_run:
+            moved = operations.requeue(connection, ready, first if past_gap else ())
+            ends |= dict.fromkeys(set(ready) - moved, Kept.WAITING)
+        return ends
+
+    return _pages(connection, operations, chosen, step, stopping)
+
+
+def discard(
+    connection: Connection,
+    operations: Operations,
+    chosen: Chosen,
+    *,
+    forget: bool = False,
+    stopping: Stop | None = None,
+) -> Iterator[Progress]:
+    """Delete dead letters. Runs lazily, yielding after each page.
+
+    Their ledger rows remain, so redelivered events are not applied.
+
+    Args:
+        connection: In autocommit mode.
+        forget: Also delete the ledger rows, so that republished events are applied.
+        stopping: Checked between pages.
+
+    Raises:
+        psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
+    """
+
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> _Ends:
+        ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
+        letters = operations.hold(connection, numbers, lock=True)
+        ends |= {number: None for number, _, _ in letters}
+        if forget:
+            ids = {event_id for _, event_id, _ in letters if event_id}
+            busy = set(operations.outcomes(connection, ids, lock=False))
+            busy -= set(operations.outcomes(connection, ids, lock=True))
+            ends |= {number: Kept.BUSY for number, event_id, _ in letters if event_id in busy}
+            operations.forget(connection, ids - busy)
+        operations.discard(connection, [number for number, end in ends.items() if end is None])
+        return ends
+
+    return _pages(connection, operations, chosen, step, stopping)
+
+
+#: Skip reason by ledger outcome. None means that another transaction has locked the row.
+_REASONS = {"waiting": Kept.WAITING, None: Kept.BUSY}
+
+
+def _pages(
+    connection: Connection,
+    operations: Operations,
+    chosen: Chosen,
+    step: Callable[[Sequence[int], Sequence[int]], _Ends],
+    stopping: Stop | None,
+) -> Iterator[Progress]:
+    """Run `step` in one transaction per page. After a lock conflict, retry the page row by row."""
+
+    def transact(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
+        with connection.transaction():
+            connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            operations.be_patient(connection, _PATIENCE_SECONDS)
+            return step(numbers, first)
+
+    progress = Progress()
+    for numbers, first in chosen.pages():
+        if stopping is not None and stopping.is_set():
+            return
+        try:
+            ends = transact(numbers, first)
+        except _HELD:
+            ends = {}
+            for number in numbers:
+                try:
+                    ends |= transact([number], first)
+                except _HELD:
+                    ends[number] = Kept.BUSY
+        progress._add(ends)
+        yield progress
+
+
+#: Lock conflicts with another transaction.
+_HELD = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)

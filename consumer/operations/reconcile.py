@@ -1,0 +1,178 @@
+"""Compare an outbox with a consumer's ledger, in one database or two, to find missing and extra events.
+
+Both are streamed in event ID order and differences spill to files, so memory use is bounded. PostgreSQL sorts the
+outbox on disk.
+"""
+
+from __future__ import annotations
+
+import struct
+import tempfile
+import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+
+from consumer.handlers import Consumer
+from consumer.ledger import Connection, Ledger
+from outbox.store import Recorded, Store
+
+#: IDs per outbox lookup.
+_LOOKED_FOR = 100_000
+#: Allowed clock skew between the databases.
+_CLOCKS = timedelta(hours=1)
+_IN_MEMORY_BYTES = 1 << 20
+_READ = 5000  # ids at a time
+
+
+class Found:
+    """A list of event IDs, each with a number such as its outbox position. Spills to a temporary file above 1 MiB."""
+
+    _ENTRY = struct.Struct("!16sq")
+
+    def __init__(self) -> None:
+        self._file = tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115  # closed in __del__
+        self._number = 0
+
+    def __del__(self) -> None:
+        self._file.close()
+
+    def add(self, event_id: uuid.UUID, position: int = 0) -> None:
+        """Append an entry. Must not be called once iteration has begun."""
+        self._file.write(self._ENTRY.pack(event_id.bytes, position))
+        self._number += 1
+
+    def __len__(self) -> int:
+        return self._number
+
+    def __iter__(self) -> Iterator[uuid.UUID]:
+        return (uuid.UUID(bytes=event_id) for event_id, _ in self._entries())
+
+    def positions(self) -> Iterator[int]:
+        """Yield the positions in insertion order."""
+        return (position for _, position in self._entries())
+
+    def numbered(self) -> Iterator[tuple[uuid.UUID, int]]:
+        """Yield (ID, number) pairs."""
+        return ((uuid.UUID(bytes=event_id), number) for event_id, number in self._entries())
+
+    def _entries(self) -> Iterator[tuple[bytes, int]]:
+        for start in range(0, self._number, _READ):
+            self._file.seek(start * self._ENTRY.size)
+            yield from self._ENTRY.iter_unpack(self._file.read(_READ * self._ENTRY.size))
+
+
+@dataclass(slots=True)
+class Report:
+    """The differences between an outbox and a ledger.
+
+    Attributes:
+        compared: Events of the consumer's topics and types recorded in the period.
+        missing: Not in the ledger after `grace`; these need republishing.
+        late: Not in the ledger, but still within `grace`, or jobs not yet due.
+        extra: In the ledger but not recorded in this outbox.
+        older: Only in the ledger, but old enough that the outbox may have dropped them.
+        dead: Dead-lettered according to the ledger.
+        waiting: Waiting for a retry, a handler or an earlier version.
+    """
+
+    compared: int = 0
+    dead: int = 0
+    waiting: int = 0
+    older: int = 0
+    missing: Found = field(default_factory=Found)
+    late: Found = field(default_factory=Found)
+    extra: Found = field(default_factory=Found)
+
+
+def reconcile(
+    consumer: Consumer,
+    outbox: Connection,
+    ledger: Connection,
+    *,
+    since: datetime,
+    now: datetime,
+    grace: timedelta = timedelta(minutes=5),
+    outbox_schema: str = "public",
+    ledger_schema: str = "public",
+) -> Report:
+    """Compare a consumer's ledger with the events of its topics and handled types recorded since `since`.
+
+    Args:
+        outbox, ledger: Each in a transaction, because rows are streamed.
+        since: Timezone-aware, and within the retention of both outbox and ledger.
+        now: The current time by the outbox's clock.
+    """
+    report, store, unknown = Report(), Store(outbox_schema), Found()
+    recorded = store.recorded(outbox, consumer.topics, since)
+    processed = Ledger(consumer.name, ledger_schema).processed(ledger, since - _CLOCKS)
+    for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
+        if not isinstance(event, Recorded):
+            assert at is not None
+            unknown.add(event, _recorded_by(event, at))
+            continue
+        report.compared += 1
+        if outcome == "dead":
+            report.dead += 1
+        elif outcome == "waiting":
+            report.waiting += 1
+        elif outcome is None:
+            (report.late if _due(event) > now - grace else report.missing).add(event.id, event.position)
+    # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
+    # Cleanup runs concurrently, so the retention bound is read after the lookup.
+    rest = unknown.numbered()
+    while some := list(islice(rest, _LOOKED_FOR)):
+        known = store.known(outbox, [event_id for event_id, _ in some])
+        since_when = store.kept_since(outbox)
+        kept = _milliseconds(since_when) if since_when else 0
+        for event_id, recorded_by in some:
+            if event_id in known:
+                continue
+            if recorded_by <= kept:
+                report.older += 1
+            else:
+                report.extra.add(event_id)
+    return report
+
+
+def _due(event: Recorded) -> datetime:
+    """Return the earliest processing time, allowing for delayed jobs."""
+    with suppress(ValueError, TypeError):  # run_at is missing or invalid
+        return max(event.created_at, datetime.fromisoformat(event.run_at or ""))
+    return event.created_at
+
+
+def _recorded_by(event_id: uuid.UUID, processed_at: datetime) -> int:
+    """Estimate the latest recording time in Unix milliseconds: the processing time, or an earlier UUIDv7 timestamp."""
+    processed = _milliseconds(processed_at)
+    return min(processed, event_id.int >> 80) if event_id.version == 7 else processed
+
+
+def _milliseconds(instant: datetime) -> int:
+    return (instant - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
+
+
+def _merged(
+    recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]]
+) -> Iterator[tuple[Recorded, str | None, None] | tuple[uuid.UUID, str, datetime]]:
+    """Merge by ID, yielding (event, outcome or None, None), or the ledger row if no event matches.
+
+    The ledger is read first, so a concurrent event may appear late but never extra.
+    """
+    rows = iter(processed)
+    row = next(rows, None)
+    last: uuid.UUID | None = None
+    for event in recorded:
+        while row is not None and row[0] < event.id:
+            if row[0] != last:
+                yield row
+            row = next(rows, None)
+        found = row is not None and row[0] == event.id
+        yield event, row[1] if row is not None and found else None, None
+        last = event.id
+    while row is not None:
+        if row[0] != last:
+            yield row
+        row = next(rows, None)

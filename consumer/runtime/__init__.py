@@ -1,0 +1,1 @@
+"""Run workers in threads and processes, and shut them down."""

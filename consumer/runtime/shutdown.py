@@ -1,0 +1,79 @@
+"""Graceful shutdown, limited to ``CONSUMER_DRAIN_SECONDS``.
+
+A handler cannot be interrupted in C code (a query, request or sleep). At the deadline, another thread therefore closes
+the PostgreSQL connection to roll back the open transaction, releases the deliveries and exits. The next worker finds
+committed events in the ledger, including one whose COMMIT was in flight.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from consumer.runtime.threads import Crew
+from consumer.worker import Worker
+
+_log = logging.getLogger("consumer.drain")
+
+#: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
+EXIT_CODE: Final = 75
+#: Time allowed for releasing deliveries after the deadline.
+_LAST_SECONDS = 5.0
+
+
+@contextlib.contextmanager
+def draining(worker: Worker | Crew, seconds: float) -> Iterator[Callable[[], None]]:
+    """Yield a signal-safe stop function. The process exits unless the block finishes within `seconds` of its call."""
+    asked: queue.SimpleQueue[None] = queue.SimpleQueue()
+    ended, expired = threading.Event(), threading.Event()
+
+    def stop() -> None:
+        worker.stop()
+        asked.put(None)  # documented as reentrant
+
+    def watch() -> None:
+        asked.get()
+        deadline = time.monotonic() + seconds
+        if ended.is_set():
+            return
+        # Use a separate thread so that a hung server cannot delay the deadline.
+        early = threading.Thread(target=_handed_back, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
+        early.start()
+        if ended.wait(max(0.0, deadline - time.monotonic())):
+            return
+        expired.set()
+        _log.error(
+            "not done within CONSUMER_DRAIN_SECONDS (%g): what is in work is rolled back and handed back; exit code %d",
+            seconds, EXIT_CODE, extra={"action": "drain_expired"},
+        )  # fmt: skip
+        last = threading.Timer(_LAST_SECONDS, os._exit, [EXIT_CODE])
+        last.daemon = True
+        last.start()
+        _handed_back(worker.abandon)
+        os._exit(EXIT_CODE)
+
+    watching = threading.Thread(target=watch, name="drain", daemon=True)
+    watching.start()
+    try:
+        yield stop
+    finally:
+        ended.set()
+        asked.put(None)
+        if expired.is_set():
+            watching.join()  # that thread sets the exit code
+
+
+def _handed_back(hand_back: Callable[[], None]) -> None:
+    try:
+        hand_back()
+    except Exception as error:  # the process must exit regardless
+        _log.warning(
+            "could not hand back everything, others take it over later: %s: %s", type(error).__name__, error,
+            extra={"action": "not_handed_back"},
+        )  # fmt: skip

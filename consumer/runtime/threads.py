@@ -1,0 +1,126 @@
+"""A pool of worker threads. The workers share only the Consumer; each has its own connections."""
+
+from __future__ import annotations
+
+import os
+import queue
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from consumer.handlers import Consumer
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from consumer.worker.shared_state import Note, Will, pulses
+from outbox.telemetry import Observer
+
+
+class Crew:
+    """Runs one worker per note, with the lifecycle methods of `Worker`.
+
+    Only the first worker runs suspected poison messages, so that one's crash is not counted against another.
+
+    Args:
+        notes: The state of each worker.
+        wills: Crash records of previous workers.
+
+    Attributes:
+        pulses: Worker heartbeats, for `outbox.telemetry.health`.
+
+    Raises:
+        SettingsError: A connection URL is invalid.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        settings: ConsumerSettings,
+        notes: Sequence[Note],
+        wills: Sequence[Will] = (),
+        *,
+        observer: Observer | None = None,
+    ) -> None:
+        self._settings = settings
+        self.pulses = pulses(notes)
+        name = f"{settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        self._workers = [
+            Worker(
+                consumer,
+                settings.model_copy(update={"process_name": f"{name}-{number}"}),
+                observer=observer,
+                note=note,
+                wills=() if number else wills,
+                suspects=not number,
+            )
+            for number, note in enumerate(notes)
+        ]
+
+    def run(self) -> None:
+        """Consume until `stop` is called. An error in one worker stops the others.
+
+        Raises:
+            Exception: The first error from `Worker.run`, after the others had CONSUMER_DRAIN_SECONDS to stop.
+        """
+        if len(self._workers) == 1:
+            self._workers[0].run()
+            return
+        ended: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
+
+        def work(worker: Worker) -> None:
+            error: BaseException | None = None
+            try:
+                worker.run()
+            except BaseException as caught:
+                error = caught
+            ended.put(error)
+
+        for number, worker in enumerate(self._workers):
+            threading.Thread(target=work, args=(worker,), name=f"worker-{number}", daemon=True).start()
+        failure, deadline = None, float("inf")
+        for _ in self._workers:
+            try:
+                error = ended.get(timeout=None if failure is None else max(0.0, deadline - time.monotonic()))
+            except queue.Empty:
+                break
+            if error and not failure:
+                failure, deadline = error, time.monotonic() + self._settings.drain_seconds
+                self.stop()
+        if failure:
+            raise failure
+
+    def stop(self) -> None:
+        """See `Worker.stop`."""
+        for worker in self._workers:
+            worker.stop()
+
+    def hand_back_unstarted(self) -> None:
+        """See `Worker.hand_back_unstarted`."""
+        self._each(lambda worker: worker.hand_back_unstarted())
+
+    def abandon(self) -> None:
+        """See `Worker.abandon`."""
+        self._each(lambda worker: worker.abandon())
+
+    def _each(self, work: Callable[[Worker], None]) -> None:
+        """Call `work` for all workers concurrently, so that a hung or failed server call does not delay the rest.
+
+        Raises:
+            Exception: The first error, after all calls have finished.
+        """
+        errors: list[Exception] = []
+
+        def one(worker: Worker) -> None:
+            try:
+                work(worker)
+            except Exception as error:
+                errors.append(error)
+
+        threads = [threading.Thread(target=one, args=(worker,), daemon=True) for worker in self._workers]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[0]

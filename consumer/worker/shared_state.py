@@ -1,0 +1,176 @@
+"""Worker state in shared memory, used to identify the cause of a crash.
+
+Writes take no lock, and the writer may be killed at any instruction. Each section therefore has a validity byte: 0
+during a write, and the section's kind afterwards. Incomplete sections are ignored, which is safe because the worker is
+not in a handler while it writes.
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+import uuid
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from consumer.ledger import Waiting
+from outbox.telemetry.health import PULSE_BYTES, Pulse
+from outbox.transport import Delivery
+
+#: Size of a note. Untouched pages use no memory.
+_BYTES: Final = 1 << 16
+#: Section offsets.
+_RUNNING, _NAME, _LEASE, _FLAGS, _PULSE = 0, 60_000, 62_000, 62_400, 62_464
+_UPKEEP, _WORKED, _FATAL, _SETTLED = _FLAGS, _FLAGS + 8, _FLAGS + 9, _FLAGS + 12
+_LONGEST: Final = _NAME - 8
+_NOTHING, _DELIVERIES, _ROWS, _MANY = range(4)
+
+
+@dataclass(frozen=True, slots=True)
+class Will:
+    """A worker's crash record.
+
+    Attributes:
+        name: Its name in the consumer group.
+        lease: Its last lease on ``message_failures``, if any.
+        deliveries: Stream and receipt of each delivery in the running handler call.
+        rows: The ``message_failures`` IDs instead, if the events were leased.
+        many: The call had too many events to list.
+        explained: Some worker in the process was running a handler, which may account for the crash.
+    """
+
+    name: str
+    lease: uuid.UUID | None = None
+    deliveries: frozenset[tuple[str, str]] = frozenset()
+    rows: frozenset[int] = frozenset()
+    many: bool = False
+    explained: bool = False
+
+
+class Note:
+    """One worker's current state.
+
+    Attributes:
+        pulse: Its heartbeat, for `outbox.telemetry.health`.
+    """
+
+    def __init__(self, memory: memoryview) -> None:
+        self._memory = memory
+        self.pulse = Pulse(memory[_PULSE : _PULSE + PULSE_BYTES])
+
+    @classmethod
+    def private(cls) -> Note:
+        """Create a note in unshared memory."""
+        return cls(memoryview(bytearray(_BYTES)))
+
+    # --- the worker writes ---
+
+    def begin(self, name: str) -> None:
+        """Record the worker's name at startup."""
+        self._write(_NAME, 1, name.encode())
+
+    def leased(self, token: uuid.UUID) -> None:
+        """Record a lease on ``message_failures``."""
+        self._write(_LEASE, 1, token.bytes)
+
+    def running(self, deliveries: Sequence[Delivery]) -> None:
+        """Record the deliveries of the next handler call. An empty sequence marks its end."""
+        self._memory[_RUNNING] = _NOTHING
+        if deliveries:
+            kind = _ROWS if isinstance(deliveries[0], Waiting) else _DELIVERIES
+            lines = (str(d.id) if isinstance(d, Waiting) else f"{d.receipt} {d.stream}" for d in deliveries)
+            text = "\n".join(lines).encode()
+            self._write(_RUNNING, kind, text) if len(text) <= _LONGEST else self._write(_RUNNING, _MANY, b"")
+
+    def worked(self) -> None:
+        """Record that the worker has made progress."""
+        self._memory[_WORKED] = 1
+
+    def settled(self, wills: int) -> None:
+        """Record the number of crash records recovered. The value never decreases."""
+        struct.pack_into("I", self._memory, _SETTLED, max(wills, self.number_settled))
+
+    def failed(self) -> None:
+        """Record a fatal error that would also stop a replacement."""
+        self._memory[_FATAL] = 1
+
+    @property
+    def upkeep_due(self) -> float:
+        """The `time.monotonic` time of the next per-minute maintenance. It survives worker restarts."""
+        return float(struct.unpack_from("d", self._memory, _UPKEEP)[0])
+
+    @upkeep_due.setter
+    def upkeep_due(self, due: float) -> None:
+        struct.pack_into("d", self._memory, _UPKEEP, due)
+
+    # --- others read ---
+
+    @property
+    def has_worked(self) -> bool:
+        return bool(self._memory[_WORKED])
+
+    @property
+    def number_settled(self) -> int:
+        return int(struct.unpack_from("I", self._memory, _SETTLED)[0])
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self._memory[_FATAL])
+
+    def will(self) -> Will | None:
+        """Return the dead worker's crash record, or None if it never started."""
+        _, name = self._read(_NAME)
+        if not name:
+            return None
+        _, token = self._read(_LEASE)
+        kind, text = self._read(_RUNNING)
+        lines = text.decode().split("\n") if text else []
+        return Will(
+            name.decode(),
+            uuid.UUID(bytes=token) if token else None,
+            frozenset((stream, receipt) for receipt, _, stream in (line.partition(" ") for line in lines))
+            if kind == _DELIVERIES
+            else frozenset(),
+            frozenset(map(int, lines)) if kind == _ROWS else frozenset(),
+            kind == _MANY,
+        )
+
+    def clear(self) -> None:
+        """Reset the note for the next worker, preserving the time of the last progress."""
+        self.pulse.begin()
+        for part in (_RUNNING, _NAME, _LEASE, _WORKED, _FATAL):
+            self._memory[part] = _NOTHING
+        struct.pack_into("I", self._memory, _SETTLED, 0)
+
+    def _write(self, part: int, kind: int, text: bytes) -> None:
+        memory = self._memory
+        memory[part] = _NOTHING
+        memory[part + 8 : part + 8 + len(text)] = text
+        struct.pack_into("I", memory, part + 4, len(text))
+        memory[part] = kind
+
+    def _read(self, part: int) -> tuple[int, bytes]:
+        kind = self._memory[part]
+        if kind == _NOTHING:
+            return _NOTHING, b""
+        (length,) = struct.unpack_from("I", self._memory, part + 4)
+        return kind, bytes(self._memory[part + 8 : part + 8 + length])
+
+
+def notes(number: int) -> list[Note]:
+    """Create notes in memory shared with processes forked later."""
+    memory = memoryview(mmap.mmap(-1, number * _BYTES))
+    return [Note(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
+
+
+def wills(some: Sequence[Note]) -> list[Will]:
+    """Return the crash records of a dead process's workers."""
+    left = [will for note in some if (will := note.will())]
+    explained = any(will.deliveries or will.rows or will.many for will in left)
+    return [replace(will, explained=explained) for will in left]
+
+
+def pulses(some: Sequence[Note]) -> dict[str, Pulse]:
+    """Return worker heartbeats by the names that `outbox.telemetry.health` reports."""
+    return {f"worker-{number}": note.pulse for number, note in enumerate(some)}

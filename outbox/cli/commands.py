@@ -1,0 +1,311 @@
+"""Code shared by both CLIs: options, signals, prompts, progress, errors and exit codes."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import importlib.metadata
+import importlib.util
+import inspect
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import psycopg
+import typer
+
+from outbox.doctor import Finding
+from outbox.doctor.preflight import examine as examine_at_start
+from outbox.doctor.preflight import examined
+from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
+from outbox.postgres import schema as schemas
+from outbox.retry import Stop
+from outbox.settings import (
+    Settings,
+    check_schema,
+    database_url_from_environment,
+    unknown_variables,
+)
+from outbox.telemetry.logs import guard_standard_error, print_error, print_exception
+from outbox.text.formatting import one_line
+from outbox.text.redaction import redact
+
+if TYPE_CHECKING:
+    from outbox.metrics import Metrics
+
+_log = logging.getLogger("outbox")
+#: Interval between progress lines.
+_LINE_SECONDS = 10.0
+_Step = TypeVar("_Step")
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        try:
+            typer.echo(f"outbox-consumer {importlib.metadata.version('outbox-consumer')}")
+        except importlib.metadata.PackageNotFoundError:
+            typer.echo("outbox-consumer, not installed")
+        raise typer.Exit
+
+
+Version = Annotated[
+    bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON instead.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")]
+Strict = Annotated[bool, typer.Option("--strict", help="Exit code 3 when there are warnings and no errors.")]
+Everything = Annotated[bool, typer.Option("--all", help="Also print the checks that passed.")]
+Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for role or user names, which are server-wide.")]
+StrictStart = Annotated[
+    bool,
+    typer.Option(
+        "--strict",
+        help="Refuse to start on a dangerous `doctor` finding instead of warning. See OUTBOX_STRICT and "
+        "CONSUMER_STRICT.",
+    ),
+]
+TransactionSeconds = Annotated[
+    float, typer.Option("--transaction-seconds", min=0, help="Warn about transactions open longer than this.")
+]
+Rate = Annotated[float, typer.Option("--rate", min=0, help="Maximum events per second; 0 for no limit.")]
+LogLevel = Annotated[str, typer.Option("--log-level", help="debug, info, warning or error.")]
+
+
+def metered(settings: Settings, consumer_schema: str | None = None) -> Metrics | None:
+    """Return the observer for ``/metrics``, or None without an HTTP port or the `metrics` extra."""
+    if settings.http_port is None or importlib.util.find_spec("prometheus_client") is None:
+        return None
+    from outbox.metrics import Metrics
+
+    return Metrics(settings, consumer_schema=consumer_schema)
+
+
+class WrongCommandLine(SettingsError):
+    """An argument or option is invalid or requires another. Exit code 2, as for unknown options."""
+
+
+def refuse_to_ask(would: bool) -> None:
+    """Reject a command that would have to prompt while printing JSON.
+
+    Raises:
+        WrongCommandLine: `would` is true.
+    """
+    if would:
+        raise WrongCommandLine("--json: asks nothing, so it wants --yes or --dry-run, where there is one")
+
+
+def confirmed(question: str) -> bool:
+    """Prompt for confirmation. Without a terminal, suggest ``--yes`` and return False.
+
+    Raises:
+        typer.Abort: The user declined.
+    """
+    if sys.stdin.isatty():
+        return typer.confirm(question, abort=True)
+    typer.echo("add --yes to have it done")
+    return False
+
+
+@contextmanager
+def still_at_it(what: str) -> Iterator[None]:
+    """Periodically print the elapsed time to standard error while the block runs."""
+    begun, done = time.monotonic(), threading.Event()
+
+    def tell() -> None:
+        while not done.wait(_LINE_SECONDS / 2):
+            typer.echo(f"{what}, for {time.monotonic() - begun:.0f} s …", err=True)
+
+    threading.Thread(target=tell, daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def shown_steps(
+    steps: Iterable[_Step],
+    label: str,
+    total: int,
+    done: Callable[[_Step], int],
+    where: Callable[[_Step], str] = lambda _: "",
+) -> Iterator[_Step]:
+    """Yield the steps with progress on standard error: a bar on a terminal, otherwise a line every ten seconds.
+
+    Args:
+        done: Returns the cumulative count completed after a step.
+        where: Returns a suffix for the line, such as the resume position.
+    """
+    if total and sys.stderr.isatty():
+        before = 0
+        with typer.progressbar(length=total, label=label, file=sys.stderr) as bar:
+            for step in steps:
+                bar.update(done(step) - before)
+                before = done(step)
+                yield step
+        return
+    due = time.monotonic() + _LINE_SECONDS
+    for step in steps:
+        if time.monotonic() >= due:
+            due = time.monotonic() + _LINE_SECONDS
+            typer.echo(f"{label}: {done(step):,} of {total:,}{where(step)}", err=True)
+        yield step
+
+
+def warn_of_unknown_variables(*read: type[Settings]) -> None:
+    """Warn about `outbox.settings.unknown_variables`, on standard error if logging is not configured."""
+    for name, meant in unknown_variables(*read).items():
+        _log.warning(
+            "nothing reads the variable %s%s", name, f"; {meant} is meant, most likely" if meant else "",
+            extra={"action": "unknown_variable", "variable": name},
+        )  # fmt: skip
+
+
+def run_migrate(branch: schemas.Branch, schema: str, sql: bool, as_json: bool) -> None:
+    """Run ``outbox migrate`` or ``consumer migrate``."""
+    check_schema(schema)
+    if sql:
+        sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
+        return
+    with still_at_it("migrating"):
+        revision = schemas.upgrade(database_url_from_environment(), branch, schema=schema)
+    told = f"{branch} tables in schema {schema} are at revision {revision}"
+    typer.echo(json.dumps({"tables": branch, "schema": schema, "revision": revision}) if as_json else told)
+
+
+_SHOWN = {"error": "FAIL", "warning": "warn", "ok": "ok"}
+
+
+def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everything: bool) -> None:
+    """Print doctor findings, most severe first, and exit with the corresponding code.
+
+    Args:
+        everything: Also print the checks that passed. JSON output always includes them.
+    """
+    findings = [replace(finding, what=redact(finding.what)) for finding in findings]
+    counts = Counter(finding.level for finding in findings)
+    if as_json:
+        typer.echo(json.dumps([asdict(finding) for finding in findings], indent=2))
+    else:
+        shown = [finding for finding in findings if everything or finding.level != "ok"]
+        for finding in sorted(shown, key=lambda finding: list(_SHOWN).index(finding.level)):
+            typer.echo(f"{_SHOWN[finding.level]:4}  {finding.code}: {finding.what}")
+            if finding.do:
+                typer.echo(f"      -> {finding.do}")
+        typer.echo(
+            f"{counts['error']} errors, {counts['warning']} warnings, {counts['ok']} ok"
+            + ("" if everything else " (--all shows them)")
+        )
+    raise SystemExit(1 if counts["error"] else 3 if strict and counts["warning"] else 0)
+
+
+def stop_on_signals(stop: Callable[[], None]) -> None:
+    """Stop gracefully on the first SIGTERM or SIGINT, and exit immediately on the second."""
+
+    def second(signum: int, _frame: object) -> None:
+        os._exit(128 + signum)
+
+    def first(_signum: int, _frame: object) -> None:
+        # For a container's PID 1, the kernel ignores signals that have no handler.
+        then = second if os.getpid() == 1 else signal.SIG_DFL
+        signal.signal(signal.SIGTERM, then)
+        signal.signal(signal.SIGINT, then)
+        stop()
+
+    signal.signal(signal.SIGTERM, first)
+    signal.signal(signal.SIGINT, first)
+
+
+def looked(look: Callable[[], list[Finding]], *, strict: bool) -> int:
+    """Run the `outbox.doctor.preflight` checks in a dedicated process and return its exit code."""
+    try:
+        examine_at_start(look, strict=strict, stopping=Stop())
+    except NotStarted as error:
+        print_error(str(error))
+        return os.EX_CONFIG
+    return 0
+
+
+@contextmanager
+def started(stop: Callable[[], None], look: Callable[[], list[Finding]], *, strict: bool) -> Iterator[None]:
+    """Wrap a long-running command with signal handling and the `outbox.doctor.preflight` checks."""
+    stopping = Stop()
+
+    def both() -> None:
+        stopping.set()
+        stop()
+
+    stop_on_signals(both)
+    with examined(look, strict=strict, stopping=stopping):
+        yield
+
+
+def spare_collector() -> None:
+    """Reduce garbage collection overhead.
+
+    Freezing the objects loaded so far saves a 0.2 s scan at exit. The default threshold of 700 allocations would
+    trigger a collection about every 100 events.
+    """
+    gc.freeze()
+    gc.set_threshold(10_000)
+
+
+def run_app(application: typer.Typer) -> None:
+    """Run a command, redacting passwords from any error.
+
+    Outbox, database and disk-full errors print one line with a remedy to standard error. The exit code is 1, or 2 for a
+    usage error, or 78 if strict startup checks failed.
+    """
+    spare_collector()
+    let_help_flow(application)
+    guard_standard_error()
+    try:
+        application()
+    except Exception as error:
+        sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
+        databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
+        foreseen = isinstance(error, (OutboxError, *databases))
+        if not foreseen and getattr(error, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
+            print_exception(error)
+            raise SystemExit(1) from None
+        cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
+        print_error(f"{one_line(cause)}{_next_step(cause)}")
+        codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
+        raise SystemExit(codes.get(type(error), 1)) from None
+
+
+def _next_step(error: BaseException) -> str:
+    """Return a remedy to append to a server or driver error message."""
+    if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:  # the connection failed or was lost
+        return "; see that PostgreSQL runs, and that DATABASE_URL has its address, a role, its password and a database"
+    if isinstance(error, psycopg.errors.InsufficientPrivilege):
+        return "; the role of DATABASE_URL lacks this right, see `outbox roles` and `consumer roles`"
+    if isinstance(error, TransportUnavailable):
+        return "; see that Redis runs, and that REDIS_URL has its address"
+    return ""
+
+
+def in_order(application: typer.Typer, names: str) -> None:
+    """Set the order in which help lists the commands."""
+    places = {name: place for place, name in enumerate(names.split())}
+    application.registered_commands.sort(
+        key=lambda command: places[str(command.name or getattr(command.callback, "__name__", ""))]
+    )
+
+
+def let_help_flow(application: typer.Typer) -> None:
+    """Unwrap help paragraphs, because typer preserves a docstring's line breaks."""
+    for command in application.registered_commands:
+        paragraphs = (command.help or inspect.getdoc(command.callback) or "").split("\n\n")
+        command.help = "\n\n".join(" ".join(each.split()) for each in paragraphs)
+    for group in application.registered_groups:
+        if group.typer_instance:
+            let_help_flow(group.typer_instance)

@@ -1,0 +1,247 @@
+"""`outbox top`: a read-only live status display, with problems first.
+
+Rich renders in its own thread. While the main thread is blocked on a server, the display shows the age of its data.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import sys
+import termios
+import time
+import tty
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import psycopg
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.errors import OutboxError
+from outbox.operations import GroupStatus, StreamStatus
+from outbox.operations.rates import PATIENCE_SECONDS, Look, left_for, look, look_twice, problems, unsealed
+from outbox.settings import RelaySettings
+from outbox.text.formatting import lasting, one_line, plain
+
+#: Number of snapshots in the rate charts.
+_HISTORY = 40
+_BARS = "▁▂▃▄▅▆▇█"
+#: Output width without a terminal, in columns.
+_WIDTH = 160
+
+
+class Screen:
+    """The renderable display. `looks` and `error` are updated concurrently with rendering."""
+
+    def __init__(self, schema: str) -> None:
+        self.schema = schema
+        self.looks: list[Look] = []  # never changed in place: another thread reads it
+        self.error: str | None = None
+        self._begun = time.monotonic()
+
+    def see(self, settings: RelaySettings, consumer_schema: str) -> None:
+        """Take a snapshot. Server errors are displayed instead of raised."""
+        try:
+            last = look(settings, consumer_schema, self.looks[-1] if self.looks else None)
+            self.looks = [*self.looks[1 - _HISTORY :], last]
+            self.error = None
+        except (psycopg.Error, OutboxError) as error:
+            self.error = one_line(error)
+
+    def __rich_console__(self, console: Console, _options: object) -> Iterator[RenderableType]:
+        yield self.drawn(console.size.width, console.size.height if console.is_terminal else 10_000)
+
+    def drawn(self, width: int, height: int) -> Group:
+        """Render as much as fits, in order of importance."""
+        last = self.looks[-1] if self.looks else None
+        silent = time.monotonic() - (last.at if last else self._begun)
+        wrong = (
+            [f"all this is {lasting(silent)} old, since the last look failed: {self.error}" if last else self.error]
+            if self.error
+            else []
+        )
+        if last is None:
+            return Group(*_warnings(wrong or [f"waiting for the servers for {lasting(silent)}"], height))
+        if not wrong and silent > 2 * PATIENCE_SECONDS:
+            wrong = [f"the servers have not answered for {lasting(silent)}"]
+        wrong += [f"{each.what}: {each.do}" for each in problems(last.found)]
+        head = [self._title(last), *self._rates(width)]
+        warnings = _warnings(wrong, max(1, (height - len(head)) // 3))
+        rest = height - len(head) - len(warnings)
+        queues = _queues(last, width, max(0, rest // 3 if last.found.status.streams else rest))
+        streams = _streams(last, width, rest - (queues.row_count + 1 if queues else 0))
+        tables: list[RenderableType] = [table for table in (streams, queues) if table]
+        return Group(*head, *warnings, *tables)
+
+    def _title(self, last: Look) -> Text:
+        status = last.found.status
+        words = [
+            f"outbox {self.schema}", time.strftime("%H:%M:%S"), f"relays {'?' if status.relays is None else status.relays}",
+            f"batch {status.batch:,}", f"{unsealed(last.found):,} not sealed",
+        ]  # fmt: skip
+        if status.memory_share is not None:
+            words.append(f"Redis memory {status.memory_share:.0%}")
+        return Text(" · ".join(words), style="bold", no_wrap=True, overflow="ellipsis")
+
+    def _rates(self, width: int) -> list[Text]:
+        rates = [each.rates for each in self.looks if each.rates]
+        if not rates:
+            return [Text("events a second: after the next look")]
+        lines = []
+        for name, values in (
+            ("recorded", [each.recorded for each in rates]),
+            ("published", [each.published for each in rates]),
+            ("applied", [sum(each.applied.values()) for each in rates]),
+        ):
+            bars = _bars(values[-max(1, width - 30) :]) if len(values) > 1 else ""
+            lines.append(Text(f"{name:9} {values[-1]:>10,.0f}/s  {bars}", no_wrap=True, overflow="crop"))
+        return lines
+
+
+def _bars(values: Sequence[float]) -> str:
+    top = max(values) or 1.0
+    return "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
+
+
+def _warnings(lines: Sequence[str], most: int) -> list[Text]:
+    shown = list(lines[:most])
+    if len(lines) > most:
+        shown[-1:] = [f"and {len(lines) - most + 1} more: see `outbox status` and `outbox doctor`"]
+    return [Text(f"! {plain(line)}", style="bold red", no_wrap=True, overflow="ellipsis") for line in shown]
+
+
+#: Column priorities. A narrow terminal drops the lowest first.
+_STREAM_COLUMNS = {
+    "stream": 9, "group": 9, "applied/s": 7, "behind": 8, "oldest": 6, "pending": 5, "waiting": 3, "dead": 4, "unpublished": 2,
+    "entries": 1,
+}  # fmt: skip
+_QUEUE_COLUMNS = {
+    "queue": 9, "consumer": 8, "done/s": 6, "ready": 9, "oldest": 7, "running": 5, "delayed": 3, "orphaned": 4, "waiting": 1, "dead": 2,
+}  # fmt: skip
+
+
+def _streams(last: Look, width: int, height: int) -> Table | None:
+    """Build a table with one row per group, largest backlog first."""
+    streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
+    rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
+    rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
+    return _table(_STREAM_COLUMNS, [_cells(last, *row) for row in rows], width, height)
+
+
+def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
+    """Return the group's backlog. Falls back to the relay's stored progress if Redis does not report it."""
+    if group is None:
+        return stream.unpublished or 0
+    left = left_for(group)
+    return group.unacknowledged if left is None or stream.unpublished is None else left + stream.unpublished
+
+
+def _cells(last: Look, stream: StreamStatus, group: GroupStatus | None) -> list[str]:
+    shared = [_number(stream.unpublished), _number(None if last.found.status.redis_error else stream.entries)]
+    if group is None:
+        return [stream.stream, "no consumer", *["-"] * 6, *shared]
+    rate = last.rates.applied.get((stream.stream, group.name)) if last.rates else None
+    behind = _behind(stream, group)
+    return [
+        stream.stream, group.name, "?" if rate is None else f"{rate:,.0f}", _number(behind),
+        lasting(group.unacknowledged_seconds or 0) if behind else "-", _number(group.pending),
+        _number(group.waiting), _number(group.dead), *shared,
+    ]  # fmt: skip
+
+
+def _queues(last: Look, width: int, height: int) -> Table | None:
+    """Build a table with one row per queue, most ready jobs first."""
+    found, rows = last.found, []
+    for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
+        stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
+        rate = rates.get((stream, queue.group or ""))
+        aside = [
+            _number(None if all_of_them is None else sum(n for (at, _), n in all_of_them.items() if at == stream))
+            for all_of_them in (found.aside.waiting, found.aside.dead)
+        ]
+        rows.append([
+            queue.queue, queue.group or "no consumer", "-" if rate is None else f"{rate:,.0f}", _number(queue.counts["ready"]),
+            "-" if queue.oldest_ready_seconds is None else lasting(queue.oldest_ready_seconds),
+            _number(queue.counts["running"]), _number(queue.counts["delayed"]), _number(queue.orphaned), *aside,
+        ])  # fmt: skip
+    return _table(_QUEUE_COLUMNS, rows, width, height)
+
+
+def _number(value: int | None) -> str:
+    return "?" if value is None else f"{value:,}"
+
+
+def _table(columns: Mapping[str, int], rows: Sequence[Sequence[str]], width: int, height: int) -> Table | None:
+    """Build a table of the columns and rows that fit, or return None if it would have no rows."""
+    if not rows or height < 2:
+        return None
+    names = list(columns)
+    shown = [[plain(cell) for cell in row] for row in rows[: height - 1]]
+    widths = [max(map(len, column)) for column in zip(names, *shown, strict=True)]
+    kept = sorted(range(len(names)), key=lambda number: -columns[names[number]])
+    while len(kept) > 2 and sum(widths[number] + 2 for number in kept) > width:
+        kept.pop()
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="reverse")
+    for number in sorted(kept):
+        table.add_column(names[number], justify="left" if number < 2 else "right", no_wrap=True, overflow="ellipsis")
+    if len(rows) > height - 1:
+        shown[-1] = [f"and {len(rows) - height + 2} more", *[""] * (len(names) - 1)]
+    for row in shown:
+        table.add_row(*(Text(row[number]) for number in sorted(kept)))
+    return table
+
+
+def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) -> None:
+    """Refresh until q or Ctrl-C. Without a terminal, print the status once, with rates over one second.
+
+    Raises:
+        SchemaError, psycopg.Error: The status query failed. Raised only without a terminal.
+    """
+    screen = Screen(settings.schema_name)
+    if not sys.stdout.isatty():
+        console = Console(width=int(os.environ.get("COLUMNS") or _WIDTH), highlight=False)
+        screen.looks = [look_twice(settings, consumer_schema)]
+        console.print(screen)
+        return
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # restore the terminal on SIGTERM too
+    try:
+        with (
+            _keys() as asked_to_end,
+            Live(
+                get_renderable=lambda: screen, screen=True, refresh_per_second=2, console=Console(highlight=False)
+            ) as live,
+        ):
+            while True:
+                screen.see(settings, consumer_schema)
+                live.refresh()
+                if asked_to_end(interval_seconds):
+                    return
+    except KeyboardInterrupt:
+        return
+
+
+@contextmanager
+def _keys() -> Iterator[Callable[[float], bool]]:
+    """Disable echo and yield a function that waits up to the given seconds and returns whether q was pressed."""
+    if not sys.stdin.isatty():
+        yield lambda seconds: bool(time.sleep(seconds))  # type: ignore[func-returns-value]  # always False
+        return
+
+    def wait(seconds: float) -> bool:
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0:
+            if select.select([sys.stdin], [], [], left)[0] and os.read(sys.stdin.fileno(), 1) in (b"q", b""):
+                return True
+        return False
+
+    before = termios.tcgetattr(sys.stdin)
+    try:
+        tty.setcbreak(sys.stdin)
+        yield wait
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

@@ -1,0 +1,176 @@
+"""Status snapshots, event rates and current problems, shared by `outbox top` and the dashboard.
+
+This module covers runtime state. The doctor checks server configuration.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from outbox.doctor import TRANSACTION_SECONDS, Finding, error, parted, warning
+from outbox.envelope import is_queue
+from outbox.operations import GroupStatus, Overview, StreamStatus, overview
+from outbox.settings import RelaySettings
+from outbox.store.moves import NOT_ADOPTED
+from outbox.text.formatting import lasting
+
+#: Response timeout after which PostgreSQL is reported as unavailable.
+PATIENCE_SECONDS: Final = 5.0
+#: Backlog ages above which the relay and a consumer, respectively, are reported as behind.
+_LATE_SECONDS, BEHIND_SECONDS = 10.0, 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Rates:
+    """Events per second between two snapshots.
+
+    Attributes:
+        recorded: Committed to the outbox.
+        published: Added to streams and queues, including republished events.
+        applied: Acknowledged, by stream and group.
+    """
+
+    recorded: float = 0.0
+    published: float = 0.0
+    applied: Mapping[tuple[str, str], float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """A status snapshot, taken at monotonic time `at`."""
+
+    at: float
+    found: Overview
+    rates: Rates | None
+
+
+def look(settings: RelaySettings, consumer_schema: str = "public", before: Look | None = None) -> Look:
+    """Take a status snapshot.
+
+    Args:
+        before: An earlier snapshot, used to compute `Look.rates`.
+
+    Raises:
+        SchemaError, psycopg.Error: See `outbox.operations.status`.
+    """
+    since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
+    found = overview(settings, consumer_schema, PATIENCE_SECONDS, since)
+    at = time.monotonic()
+    return Look(at, found, _rates(before.found, found, at - before.at) if before else None)
+
+
+def look_twice(settings: RelaySettings, consumer_schema: str = "public") -> Look:
+    """Take a snapshot with rates measured over one second."""
+    first = look(settings, consumer_schema)
+    time.sleep(1)
+    return look(settings, consumer_schema, first)
+
+
+def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
+    earlier = {stream.stream: stream for stream in before.status.streams}
+    recorded = float(unsealed(now) - unsealed(before))
+    published, applied = 0.0, {}
+    for stream in now.status.streams:
+        old = earlier.get(stream.stream)
+        came = now.sealed.get(stream.stream, 0)
+        recorded += came
+        if old is None or old.unpublished is None or stream.unpublished is None:
+            continue
+        new = max(0, came + old.unpublished - stream.unpublished)
+        published += new
+        left = {group.name: left_for(group) for group in old.groups}
+        for group in stream.groups:
+            was, rest = left.get(group.name), left_for(group)
+            if was is not None and rest is not None:
+                applied[stream.stream, group.name] = max(0, new + was - rest) / seconds
+    return Rates(max(0.0, recorded) / seconds, published / seconds, applied)
+
+
+def unsealed(found: Overview) -> int:
+    """Count committed events that are not sealed yet."""
+    return sum(count for count, _ in found.status.unsealed.values())
+
+
+def left_for(group: GroupStatus) -> int | None:
+    """Count the group's undelivered and pending events, or return None if unknown."""
+    return None if group.undelivered is None else group.undelivered + group.pending
+
+
+def problems(found: Overview) -> list[Finding]:
+    """Return current problems and their remedies, errors first."""
+    seen = [*_of_the_relay(found), *_of_consumers(found)]
+    if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
+        seen.append(warning(
+            "oldest-transaction", f"a transaction is open for {lasting(found.oldest_transaction_seconds)}", "See: outbox doctor"
+        ))  # fmt: skip
+    return sorted(seen, key=lambda finding: finding.level != "error")
+
+
+def _of_the_relay(found: Overview) -> Iterator[Finding]:
+    status = found.status
+    if status.redis_error:
+        yield error(
+            "redis-unavailable", f"Redis does not answer: {status.redis_error}",
+            "Nothing is lost, the outbox keeps it. See that the server runs, and REDIS_URL.",
+        )  # fmt: skip
+    if status.stale:
+        yield error("stale-relay", *parted(status.stale))
+    elif status.moved:
+        yield error("relay-missing", *parted(NOT_ADOPTED))
+    elif status.relays == 0 and not status.redis_error:  # relays disconnect between retries while Redis fails
+        yield error("relay-missing", "no relay is connected", "Start one: outbox relay")
+    for stream in status.streams:
+        if stream.paused:
+            yield _pause(stream)
+        if stream.error and stream.error != status.redis_error:
+            what = f"stream {stream.stream} cannot be used: {stream.error}"
+            yield error("stream-unusable", *parted(what, "See: outbox doctor"))
+    late = [age for _, age in status.unsealed.values()]
+    late += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished]
+    if late and max(late) > _LATE_SECONDS and status.relays != 0 and not status.redis_error:
+        yield error("backlog-old", f"events wait for the relay for {lasting(max(late))}", "See the log of the relay.")
+
+
+def _pause(stream: StreamStatus) -> Finding:
+    do = {
+        "length": "A consumer is behind or gone: start it, or outbox drop-group if it is gone for good.",
+        "memory": "Redis is nearly full: see what takes the room, or raise its maxmemory.",
+    }
+    what = f"stream {stream.stream} is paused ({stream.paused}) for {lasting(stream.paused_seconds or 0)}"
+    return error("stream-paused", what, do.get(stream.paused or "", ""))
+
+
+def _of_consumers(found: Overview) -> Iterator[Finding]:
+    for stream in found.status.streams:
+        for group in stream.groups:
+            if group.there is False:
+                yield warning(
+                    "group-missing", f"group {group.name} of {stream.stream} is not in Redis",
+                    "It is made again when its consumer comes; outbox drop-group if that is gone for good.",
+                )  # fmt: skip
+            elif (
+                not is_queue(stream.stream)
+                and group.unacknowledged
+                and (group.unacknowledged_seconds or 0) > BEHIND_SECONDS
+            ):
+                yield warning(
+                    "group-behind", f"consumer {group.name} has {group.unacknowledged:,} events of {stream.stream} to do, the oldest "
+                    f"{lasting(group.unacknowledged_seconds or 0)} old", "See that enough of its processes run, and their log.",
+                )  # fmt: skip
+    dead = Counter[str]()
+    for (_, consumer), count in (found.aside.dead or {}).items():
+        dead[consumer] += count
+    for consumer, count in sorted(dead.items()):
+        yield warning(
+            "dead-letters", f"{count:,} dead letters of {consumer}", f"Look into them: consumer dead list {consumer}"
+        )
+    for queue in found.queues or ():
+        if queue.orphaned:
+            yield warning(
+                "jobs-orphaned", f"{queue.orphaned:,} jobs of queue {queue.queue} are orphaned: their process is gone",
+                "Another worker takes them over by itself; see that one runs.",
+            )  # fmt: skip

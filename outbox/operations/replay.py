@@ -1,0 +1,366 @@
+"""Republish outbox events with their original IDs, to all consumers or to one.
+
+A replay to all consumers appends to the regular streams, and consumers deduplicate. A replay to one consumer uses a
+per-consumer replay stream for each topic (`outbox.transport.base.side_stream`). A queue has only one consumer, so both
+modes add the jobs that are not already outstanding.
+
+A replay reports progress in small steps and can be resumed after any of them. It is rate-limited, and waits while Redis
+is unavailable, low on memory or has too many unacknowledged entries. It restarts if Redis loses replayed entries,
+because the relay does not restore them.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from itertools import islice
+
+from outbox.envelope import is_queue, wire
+from outbox.errors import SettingsError, StreamUnusable, TooLarge, TransportError
+from outbox.relay.streams import own_markers
+from outbox.retry import Stop, until_done
+from outbox.settings import RelaySettings
+from outbox.store import KEY, POSITION, TOPIC, Chosen, Connection, Row, Store
+from outbox.transport import Marker, Part, Transport
+from outbox.transport.base import CONSUMER_NAME, side_stream, stream_of
+
+_log = logging.getLogger("outbox.replay")
+
+#: Default rate: under half the throughput of one consumer process, so that new events are not delayed for long.
+EVENTS_PER_SECOND = 2000.0
+#: Maximum events per step.
+_STEP = 500
+#: Number of positions sorted at a time.
+_SORTED = 100_000
+_TRIES = 20
+#: Poll interval for a full stream, and lifetime of a cached stream length.
+_LOOK_SECONDS, _LENGTH_SECONDS = 0.5, 5.0
+#: Hysteresis, as in the relay: resume this far below the memory limit, and at 90% of the length limit.
+_RESUME_BELOW = 0.05
+#: Error codes that are not retried.
+_LASTING = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR", "OtherOutbox", "TooLarge"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """A filter for the events to replay. None matches everything.
+
+    Attributes:
+        ids: Event IDs.
+        since, until: Timezone-aware bounds on ``created_at``. `until` is exclusive.
+        batches: First and last sealed batch number.
+        after_position: Exclusive lower position bound.
+        up_to_position: Inclusive upper position bound. Without any upper bound, events recorded during the replay are
+            included.
+    """
+
+    topic: str | None = None
+    key: str | None = None
+    type: str | None = None
+    ids: tuple[uuid.UUID, ...] | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+    batches: tuple[int, int] | None = None
+    after_position: int = 0
+    up_to_position: int | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("since", "until"):
+            value = getattr(self, name)
+            if value is not None and value.tzinfo is None:
+                raise SettingsError(f"{name}: must carry a time zone, e.g. 2026-01-31T12:00:00+03:00")
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """Replay progress: `events` published so far, the last at `position`. The count resets if the replay restarts."""
+
+    events: int
+    position: int
+
+
+def replay(
+    store: Store,
+    connection: Connection,
+    transport: Transport,
+    settings: RelaySettings,
+    selection: Selection,
+    *,
+    consumer: str | None = None,
+    events_per_second: float | None = EVENTS_PER_SECOND,
+    stopping: Stop | None = None,
+) -> Iterator[Step]:
+    """Republish the selected events, oldest first, yielding after each step. Stop iterating to cancel.
+
+    After a stream or database error, resume by passing the last step's position as ``after_position``.
+
+    Args:
+        consumer: The only recipient, or None for every group.
+        events_per_second: Rate limit. None or 0 disables it.
+        stopping: Stops the replay between steps or during a wait.
+
+    Raises:
+        SettingsError: The consumer name or batch range is invalid.
+        StreamUnusable: A stream cannot be used.
+        psycopg.Error: PostgreSQL is unavailable.
+    """
+    parameters = _filter(store, connection, selection)
+    publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
+    return publisher.steps(lambda: publisher.pages(parameters), selection.after_position)
+
+
+def replay_positions(
+    store: Store,
+    connection: Connection,
+    transport: Transport,
+    settings: RelaySettings,
+    positions: Callable[[], Iterable[int]],
+    *,
+    consumer: str | None = None,
+    events_per_second: float | None = EVENTS_PER_SECOND,
+    stopping: Stop | None = None,
+) -> Iterator[Step]:
+    """Like `replay`, for any number of positions. Each chunk of 100,000 is published oldest first.
+
+    Args:
+        positions: Called again if the replay restarts.
+    """
+    publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
+
+    def pages() -> Iterator[list[Row]]:
+        rest = iter(positions())
+        while some := sorted(islice(rest, _SORTED)):
+            for start in range(0, len(some), _STEP):
+                yield from publisher.pages(_filter(store, connection, Selection(), some[start : start + _STEP]))
+
+    return publisher.steps(pages, 0)
+
+
+def check_consumer(name: str) -> None:
+    """Validate a consumer name. A replay stream for an invalid name would never be read or trimmed.
+
+    Raises:
+        SettingsError: The name is invalid.
+    """
+    if not CONSUMER_NAME.fullmatch(name):
+        raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
+
+
+def survey(store: Store, connection: Connection, selection: Selection) -> list[Chosen]:
+    """Summarize the selected events by topic.
+
+    Raises:
+        SettingsError: The batch range does not exist.
+    """
+    return store.chosen(connection, _filter(store, connection, selection))
+
+
+def _filter(
+    store: Store, connection: Connection, selection: Selection, positions: list[int] | None = None
+) -> dict[str, object]:
+    """The parameters of `Store.select`."""
+    found = asdict(selection) | {"after": selection.after_position, "positions": positions, "prev": None}
+    found |= {"ids": None if selection.ids is None else list(selection.ids)}
+    names = ("prev", "snap", "batch_after", "last_prev", "last_snap", "last")
+    if selection.batches is None:
+        return found | dict.fromkeys(names)
+    ends = [store.batch_up_to(connection, number) for number in selection.batches]
+    first, last = ends
+    if first is None or last is None or (first.seq, last.seq) != selection.batches or first.seq > last.seq:
+        newest, oldest = store.newest(connection), store.oldest_seq(connection)
+        there = f"there are batches {oldest} to {newest.seq}" if newest else "there is no batch"
+        raise SettingsError(f"batches: must be the first and the last of a range that is there; {there}")
+    values = (first.prev, first.snap, first.after, last.prev, last.snap, last.last)
+    return found | dict(zip(names, values, strict=True))
+
+
+class _Lost(Exception):
+    """Redis lost entries that this replay published."""
+
+
+class _Publisher:
+    """Publishes pages of rows and detects their loss with a step counter, since the relay does not restore them.
+
+    On a per-consumer stream, the marker counts the steps of all replays, and the first part of its token changes when
+    the stream is recreated. The rest of the token identifies this publisher, so concurrent replays cannot confuse their
+    markers. On a regular stream, the relay owns and repairs the marker, so steps are counted separately in the metadata
+    hash. Either counter decreases only if its stream loses data.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        connection: Connection,
+        transport: Transport,
+        settings: RelaySettings,
+        consumer: str | None,
+        events_per_second: float,
+        stopping: Stop,
+    ) -> None:
+        if consumer is not None:
+            check_consumer(consumer)
+        self._store, self._connection, self._transport, self._settings = store, connection, transport, settings
+        self._consumer, self._rate, self._stopping = consumer, events_per_second, stopping
+        self._name, self._outbox = _random(), store.identity(connection)
+        self._due = 0.0
+        self._waiting: str | None = None
+        self._lengths: dict[str, tuple[int, float]] = {}  # length including later appends, and when it was read
+        self._seen: dict[str, tuple[str | int | None, int]] = {}  # counter identity, and this replay's last step
+
+    def pages(self, parameters: dict[str, object]) -> Iterator[list[Row]]:
+        """Yield pages of selected rows, limited to one second at the replay rate and to `batch_bytes`."""
+        limit = max(1, int(min(_STEP, self._rate or _STEP)))
+        parameters = parameters | {"limit": limit, "bytes": self._settings.batch_bytes}
+        while rows := self._store.select(self._connection, parameters):
+            yield rows
+            parameters["after"] = rows[-1][POSITION]
+
+    def steps(self, pages: Callable[[], Iterator[list[Row]]], start: int) -> Iterator[Step]:
+        done = False
+        while not done:
+            events = 0
+            try:
+                for rows in pages():
+                    if self._stopping.wait(max(0.0, self._due - time.monotonic())) or not self._publish(rows):
+                        return
+                    events += len(rows)
+                    if self._rate:  # no burst to compensate for time spent waiting
+                        self._due = max(self._due, time.monotonic()) + len(rows) / self._rate
+                    yield Step(events, int(rows[-1][POSITION]))
+                done = bool(self._patiently(self._check))
+                if not done:
+                    return
+            except _Lost as error:
+                _log.warning(
+                    "%s has lost what was published again; it begins anew", error, extra={"action": "replay_lost"}
+                )
+                self._seen.clear()
+                self._lengths.clear()
+                yield Step(0, start)
+
+    def _publish(self, rows: list[Row]) -> bool:
+        """Append a page to its streams, waiting for capacity. Return False if stopped first."""
+        streams: dict[str, list[Row]] = {}
+        for row in rows:
+            topic = row[TOPIC]
+            lanes = self._settings.lanes.get(topic, 1)
+            alone = self._consumer if not is_queue(topic) else None
+            stream = side_stream(topic, alone) if alone else stream_of(topic, row[KEY], lanes)
+            streams.setdefault(stream, []).append(row)
+        for stream, some in streams.items():
+            if not self._patiently(lambda: self._has_room(stream) and self._append(stream, some)):  # noqa: B023  # called here
+                return False
+        return True
+
+    def _patiently(self, call: Callable[[], bool]) -> bool | None:
+        return until_done(
+            call, worth_retrying=_worth_retrying, longest_pause_seconds=self._settings.backoff_max_seconds,
+            stopping=self._stopping, failed=lambda _: None, log=_log, who="replay",
+        )  # fmt: skip
+
+    # --- publishing ---
+
+    def _append(self, stream: str, rows: list[Row]) -> bool:
+        """Append one step, retrying on marker conflicts. Preserves the relay's marker and missing-entry count."""
+        lanes, keep = self._settings.lanes.get(rows[0][TOPIC], 1), self._settings.retention_seconds
+        alone = self._is_side(stream)
+        for _ in range(_TRIES):
+            found, (began, steps) = self._look(stream)
+            ours = Marker(0, steps + 1, f"{began}-{self._name}")
+            marker = ours if alone else found or Marker(0, 0, self._name)
+            # Counting steps requires a marker, so create one first if no relay has published here.
+            runs = wire(rows, marker.label if marker.seq else None) if alone or found else []
+            part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
+            (answer,) = self._transport.publish([part])
+            if isinstance(answer, TooLarge) and len(rows) > 1:
+                middle = len(rows) // 2
+                return self._append(stream, rows[:middle]) and self._append(stream, rows[middle:])
+            if isinstance(answer, TransportError):
+                raise answer
+            if answer == marker and runs:
+                self._seen[stream] = began, steps + 1
+                length, looked = self._lengths[stream]
+                self._lengths[stream] = length + len(rows), looked
+                return True
+        raise TransportError(f"stream {stream} is too busy to add to", "BUSY")
+
+    def _is_side(self, stream: str) -> bool:
+        return bool(self._consumer) and not is_queue(stream)
+
+    def _check(self) -> bool:
+        for stream in self._seen:
+            self._look(stream)
+        return True
+
+    def _look(self, stream: str) -> tuple[Marker | None, tuple[str | int | None, int]]:
+        """Return the stream's marker and step counter.
+
+        Raises:
+            _Lost: The counter was reset or has decreased since this replay's last step.
+        """
+        found = own_markers(self._transport, self._outbox, self._transport.markers([stream]))[stream]
+        if isinstance(found, TransportError):
+            raise found
+        count: tuple[str | int | None, int] = (None, 0)
+        alone = self._is_side(stream)
+        if found and alone:
+            count = found.token.partition("-")[0], found.seq
+        elif found:
+            count = self._transport.info(stream).replayed or count
+        elif alone:
+            count = _random(), 0
+        began, steps = self._seen.get(stream, (None, 0))  # the identity may be unknown after the first step
+        if began not in (None, count[0]) or count[1] < steps:
+            raise _Lost(f"stream {stream}")
+        return found, count
+
+    # --- back-pressure ---
+
+    def _has_room(self, stream: str) -> bool:
+        """Wait until the stream has capacity, logging the wait. Return False if stopped first."""
+        while reason := self._full(stream):
+            if reason != self._waiting:
+                _log.warning("replay waits: %s", reason, extra={"action": "replay_waits", "stream": stream})
+            self._waiting = reason
+            if self._stopping.wait(_LOOK_SECONDS):
+                return False
+        if self._waiting:
+            self._waiting = None
+            _log.warning("replay goes on", extra={"action": "replay_goes_on", "stream": stream})
+        return True
+
+    def _full(self, stream: str) -> str | None:
+        """Return the reason that the stream cannot accept entries, or None."""
+        share, most = self._transport.memory_share(), self._settings.max_memory_share
+        if share is not None and share > most - (_RESUME_BELOW if self._waiting else 0):
+            return "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory"
+        limit = self._settings.max_stream_length
+        if self._waiting:
+            limit -= limit // 10
+        length, looked = self._lengths.get(stream, (limit + 1, 0.0))
+        if length > limit or time.monotonic() - looked > _LENGTH_SECONDS:
+            length = self._transport.inspect(stream).length
+            if length > limit:  # trim fully acknowledged entries, which do not count
+                length = self._transport.inspect(stream, groups=self._groups(stream), keep_seconds=0).length
+            self._lengths[stream] = length, time.monotonic()
+        if length > limit:
+            return f"stream {stream} has more than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries"
+        return None
+
+    def _groups(self, stream: str) -> list[str]:
+        if self._consumer and self._is_side(stream):
+            return [self._consumer]
+        return [group.name for group in self._store.groups(self._connection) if group.stream == stream]
+
+
+def _random() -> str:
+    return secrets.token_hex(8)
+
+
+def _worth_retrying(error: BaseException) -> bool:
+    return isinstance(error, TransportError) and not (isinstance(error, StreamUnusable) and error.code in _LASTING)

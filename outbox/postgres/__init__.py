@@ -1,0 +1,1 @@
+"""PostgreSQL infrastructure for both sides: connections, drivers, partitions, roles and migrations."""

@@ -1,0 +1,152 @@
+"""PostgreSQL privileges for each kind of process, and the script that creates the roles.
+
+The doctor commands check these same privileges. The script is idempotent and leaves each role with exactly these
+privileges on the library's tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from psycopg import sql
+
+from outbox.postgres.schema import COLUMNS, Branch
+from outbox.settings import check_role_prefix, check_schema
+
+Rights = Mapping[str, str]  #: comma-separated privileges by table
+
+#: Privileges the relay needs to publish.
+PUBLISHING: Final[Rights] = {
+    "outbox_schema_version": "SELECT",
+    "outbox": "SELECT",
+    "outbox_batch": "SELECT, INSERT",
+    "outbox_stream": "SELECT, INSERT",
+    "outbox_epoch": "SELECT, INSERT",
+    "outbox_group": "SELECT, INSERT, UPDATE",
+    "outbox_pause": "SELECT, INSERT, UPDATE, DELETE",
+}
+#: Additional privileges for retention, dropping a group, and a restore into another cluster.
+UPKEEP: Final[Rights] = {
+    "outbox": "UPDATE",
+    "outbox_default": "SELECT, UPDATE, DELETE",
+    "outbox_batch": "DELETE",
+    "outbox_stream": "DELETE",
+    "outbox_group": "DELETE",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The privileges of one kind of process or user.
+
+    Attributes:
+        task: The role's purpose.
+        rights: Table privileges.
+        owns: The table it owns, including partitions. Only the owner can create and drop partitions.
+        triggers: That table's trigger function. Partitions inherit the trigger, so creating one requires EXECUTE.
+        sees_sessions: Whether it can see the transaction age, and therefore the statements, of other roles.
+    """
+
+    task: str
+    rights: Rights = field(default_factory=dict)
+    owns: str | None = None
+    triggers: str | None = None
+    sees_sessions: bool = False
+
+
+def both(first: Rights, second: Rights) -> Rights:
+    """Merge two privilege mappings."""
+    return {table: ", ".join(filter(None, (first.get(table), second.get(table)))) for table in {**first, **second}}
+
+
+_READING: Final[Rights] = dict.fromkeys((*PUBLISHING, "outbox_default", "outbox_events"), "SELECT")
+#: INSERT is limited to these columns, because a forged transaction ID or position would mislead the relay. SELECT is
+#: needed because `outbox_record` returns the ID.
+_RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
+
+#: Producer-side roles, by name without the prefix.
+ROLES: Final[Mapping[str, Role]] = {
+    "writer": Role("records events", {"outbox": _RECORDING}),
+    "relay": Role(
+        "runs `outbox relay`", both(PUBLISHING, UPKEEP), owns="outbox", triggers="outbox_rules", sees_sessions=True
+    ),
+    "operator": Role(
+        "replays, drops groups, begins epochs", both(_READING, {"outbox_group": "DELETE", "outbox_epoch": "INSERT"}),
+        sees_sessions=True,
+    ),
+    "monitor": Role("looks, payloads included, and changes nothing", _READING, sees_sessions=True),
+}  # fmt: skip
+
+
+def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", prefix: str = "outbox") -> str:
+    """Return a psql script that creates the roles.
+
+    Run it as a superuser, or as an owner of the database and tables who has CREATEROLE.
+
+    Args:
+        prefix: Prefix of the role names. Roles are shared by all databases of a server.
+
+    Raises:
+        SettingsError: The schema name or prefix is invalid.
+    """
+    check_schema(schema)
+    check_role_prefix(prefix)
+    known = {table for role in roles.values() for table in role.rights}
+    lines = [
+        f"-- Roles for the tables of {branch} in schema {schema}. They cannot log in; give them to those who can:",
+        f"--   CREATE ROLE shop LOGIN PASSWORD '...' IN ROLE {prefix}_{next(iter(roles))};",
+        f"-- Run it again after every `{branch} migrate`. On these tables the roles have what is granted here and nothing else.",
+        "BEGIN;",
+        "SET LOCAL lock_timeout = '300ms';",
+    ]
+    for name, role in roles.items():
+        who, owned = f"{prefix}_{name}", {role.owns, f"{role.owns}_default"}
+        lines += [
+            "",
+            f"-- {who}: {role.task}",
+            # CREATE ROLE has no IF NOT EXISTS, and the script may be running concurrently in another database.
+            _block(f"CREATE ROLE {who}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
+            f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {who};",
+        ]
+        if role.owns:
+            lines.append(_block(_OWNING.format(table=_name(schema, role.owns), who=who)))
+        if role.triggers:
+            lines.append(f"GRANT EXECUTE ON FUNCTION {_name(schema, role.triggers)} TO {who};")
+        lines.append(f"REVOKE ALL ON {', '.join(_name(schema, table) for table in sorted(known - owned))} FROM {who};")
+        granted: dict[str, list[str]] = {}
+        for table, rights in role.rights.items():
+            if table not in owned:
+                granted.setdefault(rights, []).append(_name(schema, table))
+        lines += [f"GRANT {rights} ON {', '.join(tables)} TO {who};" for rights, tables in granted.items()]
+        if role.sees_sessions:
+            lines.append(_block(_SEEING.format(who=who)))
+    return "\n".join([*lines, "", "COMMIT;", ""])
+
+
+#: Grants the role to the previous owner, so that it can still migrate. Partitions with other owners are unchanged.
+_OWNING: Final = """
+    IF (SELECT relowner FROM pg_class WHERE oid = '{table}'::regclass) <> '{who}'::regrole THEN
+        EXECUTE (SELECT format('GRANT {who} TO %s', relowner::regrole) FROM pg_class WHERE oid = '{table}'::regclass);
+        EXECUTE (SELECT string_agg(format('ALTER TABLE %s OWNER TO {who}', part.oid::regclass), '; ')
+                 FROM pg_class parent, pg_class part
+                 WHERE parent.oid = '{table}'::regclass AND part.relowner = parent.relowner AND (part.oid = parent.oid
+                     OR part.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = parent.oid)));
+    END IF;"""
+_SEEING: Final = """
+    GRANT pg_read_all_stats TO {who};
+    EXCEPTION WHEN insufficient_privilege THEN
+        RAISE WARNING 'only a superuser grants pg_read_all_stats: {who} does not see how long transactions are open';"""
+
+
+def _name(*parts: str) -> str:
+    return sql.Identifier(*parts).as_string(None)
+
+
+def _block(body: str) -> str:
+    """Wrap `body` in a DO block whose quote tag does not occur in it. Schema names may contain dollar signs."""
+    tag = "do"
+    while f"${tag}$" in body:
+        tag += "_"
+    return f"DO ${tag}$ BEGIN {body} END ${tag}$;"

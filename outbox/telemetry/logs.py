@@ -1,0 +1,216 @@
+"""Logging for both CLIs: one text or JSON line per record on standard error, with passwords redacted."""
+
+from __future__ import annotations
+
+import enum
+import fcntl
+import json
+import logging
+import os
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import IO, Any, Final, TextIO
+
+import typer
+
+from outbox.envelope import rfc3339
+from outbox.text.formatting import plain
+from outbox.text.redaction import redact
+
+_log = logging.getLogger("outbox")
+
+
+class LogFormat(enum.StrEnum):
+    """The log output format."""
+
+    TEXT = "text"
+    JSON = "json"
+
+
+#: Standard record attributes. Any others were passed as ``extra``.
+_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+
+
+#: Characters kept at each end of a traceback. An error may quote an entire payload on every attempt.
+_KEPT: Final = 10_000
+
+
+class PlainFormatter(logging.Formatter):
+    """Redacts passwords and neutralizes terminal control characters, because errors may quote untrusted input.
+
+    Continuation lines are indented so that they cannot pass for separate records.
+    """
+
+    def format(self, record: logging.LogRecord) -> str:
+        return "\n  ".join(map(plain, _shortened(redact(super().format(record))).split("\n")))
+
+
+class TextFormatter(PlainFormatter):
+    """Appends the record's action, if any, as a stable search key."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        action = getattr(record, "action", None)
+        return super().formatMessage(record) + (f" action={action}" if action else "")
+
+
+class JsonFormatter(logging.Formatter):
+    """Formats each record as a JSON object.
+
+    The fields are ``time`` (RFC 3339, UTC), ``level``, ``logger``, ``message``, ``process``, ``thread``, any ``extra``
+    fields such as ``action`` and IDs, and ``exception`` for a traceback.
+    """
+
+    def format(self, record: logging.LogRecord) -> str:
+        line: dict[str, Any] = {
+            "time": rfc3339(datetime.fromtimestamp(record.created, UTC)),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": record.getMessage(),
+            "process": record.process,
+            "thread": record.threadName,
+        }
+        line = {
+            **line,
+            **{name: value for name, value in vars(record).items() if name not in _ATTRIBUTES | line.keys()},
+        }
+        if record.exc_info:
+            line["exception"] = _shortened(redact(self.formatException(record.exc_info)))
+        if record.stack_info:
+            line["stack"] = self.formatStack(record.stack_info)
+        return json.dumps(_plain(line), ensure_ascii=False)
+
+
+def _shortened(text: str) -> str:
+    """Cut the middle out of a long text. Redact first, or part of a password could remain."""
+    left_out = len(text) - 2 * _KEPT
+    return text if left_out <= 0 else f"{text[:_KEPT]}\n[{left_out:,} characters left out]\n{text[-_KEPT:]}"
+
+
+def _plain(value: object) -> object:
+    """Convert a value to JSON types, falling back to its string form."""
+    if value is None or isinstance(value, bool | int):
+        return value
+    if isinstance(value, Mapping):
+        return {redact(str(name)): _plain(item) for name, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_plain(item) for item in value]
+    if isinstance(value, float) and value - value == 0:  # neither infinite nor NaN
+        return value
+    return redact(str(value)).encode(errors="backslashreplace").decode()
+
+
+#: Maximum wait for the inter-process log lock.
+_TURN_SECONDS: Final = 2.0
+
+
+class _InTurn(logging.StreamHandler[TextIO]):
+    """Serializes writes across processes, because long lines interleave when the reader is slow.
+
+    The operating system releases the lock if its holder exits.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._patience_seconds = _TURN_SECONDS
+        if sys.platform == "linux":  # a container may have no writable file system
+            self._turn: int | IO[bytes] = os.memfd_create("log")
+        else:
+            self._turn = tempfile.TemporaryFile()  # noqa: SIM115 - it is open for as long as we log
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._take_turn()
+        try:
+            super().emit(record)
+        finally:
+            with suppress(OSError):
+                fcntl.lockf(self._turn, fcntl.LOCK_UN)
+
+    def _take_turn(self) -> None:
+        """Try to acquire the lock. Interleaved lines are preferable to a stall or a crash.
+
+        A frozen process may hold the lock, or an event handler may have closed its file descriptor.
+        """
+        until = time.monotonic() + self._patience_seconds
+        while True:
+            try:
+                fcntl.lockf(self._turn, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if time.monotonic() < until:
+                    time.sleep(0.001)
+                    continue
+                self._patience_seconds = 0.0
+            except OSError:
+                pass
+            else:
+                self._patience_seconds = _TURN_SECONDS
+            return
+
+
+def configure_logging(
+    level: str, form: LogFormat = LogFormat.TEXT, *, processes: int = 1, threads: int = 1, again: bool = False
+) -> None:
+    """Log to standard error, one line per record.
+
+    Args:
+        level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``.
+        processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
+            identify the writer.
+        again: Replace the existing configuration.
+
+    Raises:
+        typer.BadParameter: The level is unknown.
+    """
+    numeric = logging.getLevelNamesMapping().get(level.upper())
+    if numeric is None:
+        raise typer.BadParameter("must be debug, info, warning or error", param_hint="--log-level")
+    who = ("[%(process)d] " if processes > 1 else "") + ("[%(threadName)s] " if threads > 1 else "")
+    handler = _InTurn() if processes > 1 else logging.StreamHandler()
+    text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {who}%(message)s")
+    handler.setFormatter(JsonFormatter() if form is LogFormat.JSON else text)
+    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=again)
+    for name in ("outbox", "consumer"):
+        logging.getLogger(name).setLevel(numeric)
+    # The pool logs a long traceback for a lost connection, which is already reported in one line.
+    logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)
+
+
+def print_error(text: str) -> None:
+    """Print a fatal error on one line with passwords redacted, as JSON if that is the log format."""
+    if _is_json():
+        _log.critical("%s", text, extra={"action": "ended"})
+    else:
+        sys.stderr.write(f"error: {redact(' '.join(text.split()))}\n")
+
+
+def print_exception(error: BaseException, what: str = "") -> None:
+    """Print an uncaught exception's traceback with passwords redacted, as JSON if that is the log format.
+
+    Args:
+        what: A line to print before the traceback.
+    """
+    if _is_json():
+        _log.critical("%s", what or "an error that nobody has caught", exc_info=error, extra={"action": "crashed"})
+    else:
+        sys.stderr.write(redact((what and f"{what}:\n") + "".join(traceback.format_exception(error))))
+
+
+def _is_json() -> bool:
+    return any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers)
+
+
+def guard_standard_error() -> None:
+    """Redact passwords from uncaught thread exceptions and from records emitted without logging configured."""
+
+    def thread_ended(ended: threading.ExceptHookArgs) -> None:
+        if ended.exc_value is not None and ended.exc_type is not SystemExit:
+            print_exception(ended.exc_value, f"Exception in thread {ended.thread.name if ended.thread else None}")
+
+    threading.excepthook = thread_ended
+    if logging.lastResort:
+        logging.lastResort.setFormatter(PlainFormatter())

@@ -1,0 +1,260 @@
+"""OpenTelemetry tracing. The ``tracing`` extra installs the API; the application provides the SDK and exporters.
+
+`outbox.record` stores the current span context in each event's ``traceparent`` and ``tracestate`` headers
+(https://www.w3.org/TR/trace-context/). Spans for publishing and handling follow the messaging conventions
+(https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/).
+
+OpenTelemetry is used only if the application has imported it. Tracing failures never affect processing.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial, wraps
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from outbox.envelope import MAX_HEADER_BYTES, MAX_HEADERS, Envelope, Run
+from outbox.text.redaction import redact
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span, SpanKind, Tracer
+
+    _Context = tuple[str | None, str | None]  # traceparent and tracestate
+
+_log = logging.getLogger("outbox.otel")
+
+TRACEPARENT: Final = "traceparent"
+TRACESTATE: Final = "tracestate"
+#: Maximum links per span, matching the SDK's default limit.
+MAX_LINKS: Final = 128
+#: Timeout for exporting the remaining spans at process exit.
+_FLUSH_SECONDS = 2.0
+_MUTED_SECONDS = 60.0
+
+_muted_until = 0.0
+
+
+class _harmless:
+    """Suppresses exceptions, logging at most one per minute.
+
+    A class, because a generator-based context manager would cost more per event than the span lookup.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        global _muted_until
+        if isinstance(error, Exception) and time.monotonic() >= _muted_until:
+            _muted_until = time.monotonic() + _MUTED_SECONDS
+            _log.warning("tracing failed, the work goes on", exc_info=error, extra={"action": "tracing_failed"})
+        return isinstance(error, Exception)
+
+
+# --- the context of an event -----------------------------------------------------------------------------------------
+
+
+def current() -> dict[str, str]:
+    """Return the trace headers of the current span, or an empty dictionary without one."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None:
+        return {}
+    headers: dict[str, str] = {}
+    with _harmless():
+        if trace.get_current_span().get_span_context().is_valid:
+            from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+            TraceContextTextMapPropagator().inject(headers)
+            if len(headers.get(TRACESTATE, "").encode()) > MAX_HEADER_BYTES:
+                del headers[TRACESTATE]
+    return headers
+
+
+def joined(headers: Mapping[str, str], context: Mapping[str, str]) -> Mapping[str, str]:
+    """Add `context` to an event's headers, within the header limit. An existing trace context is preserved."""
+    if not context or not headers.keys().isdisjoint((TRACEPARENT, TRACESTATE)):
+        return headers
+    return {**headers, **dict(islice(context.items(), max(0, MAX_HEADERS - len(headers))))}
+
+
+# --- spans ------------------------------------------------------------------------------------------------------------
+
+
+def is_traced() -> bool:
+    """Return whether tracing is enabled. Call once per batch: OpenTelemetry reads the environment each time."""
+    return _tracer() is not None
+
+
+class handling:
+    """A span around a handler call. It is the parent of the handler's own spans and of the events that it records.
+
+    A class, because `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
+
+    Args:
+        described: Formats an error for the span as its class, a colon and a message.
+    """
+
+    def __init__(self, consumer: str, events: Sequence[Envelope], described: Callable[[Any], str]) -> None:
+        self._consumer, self._events, self._described = consumer, events, described
+        self._span: Span | None = None
+        self._detach: Callable[[], None] = lambda: None
+
+    def __enter__(self) -> None:
+        tracer, events = _tracer(), self._events
+        if tracer is None:
+            return
+        with _harmless():
+            from opentelemetry import context
+            from opentelemetry.trace import SpanKind, set_span_in_context
+
+            ids = [str(event.id) for event in events]
+            contexts = [(event.headers.get(TRACEPARENT), event.headers.get(TRACESTATE)) for event in events]
+            group = {"messaging.consumer.group.name": self._consumer}
+            self._span = _begin(tracer, SpanKind.CONSUMER, events[0].topic, ids, contexts, group)
+            self._detach = partial(context.detach, context.attach(set_span_in_context(self._span)))
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is not None:
+            _failed(self._span, partial(self._described, error))
+        with _harmless():
+            self._detach()
+            if self._span is not None:
+                self._span.end()
+
+
+_Publish = TypeVar("_Publish", bound=Callable[..., Any])
+
+
+def traced(publish: _Publish) -> _Publish:
+    """`outbox.transport.Transport.publish` with a span for each part that has events."""
+
+    @wraps(publish)
+    def publishing(transport: Any, parts: Sequence[Any]) -> Any:
+        tracer = _tracer()
+        if tracer is None:
+            return publish(transport, parts)
+        spans: list[Span | None] = []
+        with _harmless():
+            spans += [_publishing(tracer, part.stream, part.runs) for part in parts]
+        try:
+            answers = publish(transport, parts)
+        except BaseException as error:
+            for span in spans:
+                _failed(span, partial(_said, error))
+            raise
+        else:
+            for span, answer in zip(spans, answers, strict=False):
+                if isinstance(answer, Exception):
+                    _failed(span, partial(_said, answer))
+            return answers
+        finally:
+            for span in filter(None, spans):
+                with _harmless():
+                    span.end()
+
+    return publishing  # type: ignore[return-value]  # same signature
+
+
+def flush() -> None:
+    """Export the remaining spans before a process exits without running its atexit hooks."""
+    if _tracer() is None:
+        return
+
+    def work() -> None:
+        with _harmless():
+            from opentelemetry.trace import get_tracer_provider
+
+            if force_flush := getattr(get_tracer_provider(), "force_flush", None):
+                force_flush(int(_FLUSH_SECONDS * 1000))
+
+    thread = threading.Thread(target=work, name="last spans", daemon=True)
+    thread.start()
+    thread.join(_FLUSH_SECONDS)
+
+
+def _tracer() -> Tracer | None:
+    """Return the tracer, or None if no provider is configured. Another library may have imported only the API."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None:
+        return None
+    with _harmless():
+        provider = trace.get_tracer_provider()
+        if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
+            return _tracer_of(provider)
+    return None
+
+
+@lru_cache(maxsize=1)
+def _tracer_of(provider: Any) -> Tracer:
+    tracer: Tracer = provider.get_tracer("outbox-consumer")
+    return tracer
+
+
+def _publishing(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Span | None:
+    from opentelemetry.trace import SpanKind
+
+    columns = [dict(zip(run.names, run.columns, strict=True)) for run in runs if len(run)]
+    if not columns:
+        return None  # only the publish checkpoint advances
+    contexts: list[_Context] = []
+    for run in columns:
+        absent = [None] * len(run["id"])
+        contexts += zip(run.get(TRACEPARENT, absent), run.get(TRACESTATE, absent), strict=True)
+    topic, _, lane = stream.partition(":")
+    more = {"messaging.destination.partition.id": lane} if lane else {}
+    return _begin(
+        tracer, SpanKind.CLIENT, topic, [event_id for run in columns for event_id in run["id"]], contexts, more
+    )
+
+
+def _begin(
+    tracer: Tracer,
+    kind: SpanKind,
+    topic: str,
+    ids: Sequence[str],
+    contexts: Sequence[_Context],
+    more: Mapping[str, str],
+) -> Span:
+    """Start a span linked to the events' contexts. A context shared by all is its parent, unless a span is active."""
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Link, SpanKind, get_current_span, set_span_in_context
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    propagator, links, parent = TraceContextTextMapPropagator(), list[Link](), None
+    distinct = dict.fromkeys(contexts)
+    for traceparent, tracestate in islice((each for each in distinct if each[0]), MAX_LINKS):
+        carrier = {TRACEPARENT: traceparent or "", TRACESTATE: tracestate or ""}
+        producer = get_current_span(propagator.extract(carrier, Context()))
+        if producer.get_span_context().is_valid:
+            links.append(Link(producer.get_span_context()))
+            if len(distinct) == 1 and not get_current_span().get_span_context().is_valid:
+                parent = set_span_in_context(producer)
+    name, operation = ("process", "process") if kind is SpanKind.CONSUMER else ("publish", "send")
+    attributes: dict[str, str | int] = {
+        "messaging.system": "redis",
+        "messaging.operation.name": name,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": topic,
+        **({"messaging.message.id": ids[0]} if len(ids) == 1 else {"messaging.batch.message_count": len(ids)}),
+        **more,
+    }
+    return tracer.start_span(f"{name} {topic}", parent, kind, attributes, links)
+
+
+def _said(error: BaseException) -> str:
+    return f"{getattr(error, 'code', None) or type(error).__name__}: {error}"
+
+
+def _failed(span: Span | None, described: Callable[[], str]) -> None:
+    with _harmless():
+        if span is not None:
+            from opentelemetry.trace import Status, StatusCode
+
+            text = redact(described())
+            span.set_attribute("error.type", text.partition(":")[0])
+            span.set_status(Status(StatusCode.ERROR, text))

@@ -1,0 +1,1 @@
+"""Formatting and redaction of text for logs, terminals and pages."""

@@ -1,0 +1,1 @@
+"""Redis connections, cluster routing and ACL rules, shared by streams and queues."""

@@ -1,0 +1,281 @@
+"""Slot routing and failover for Redis and Valkey clusters.
+
+redis-py's cluster client is not used, because a node failure must affect only that node's streams, and a consumer
+blocks on many slots concurrently. Each node is a separate `Server`.
+
+* The slot map is loaded from any node (CLUSTER SLOTS) at first use and after a failure. MOVED and ASK are followed.
+* A node failure or slot migration gives `StreamUnusable` for the affected streams. The transport is unavailable only if
+  no node reports a healthy cluster.
+* A command is resent only after MOVED or ASK, which guarantee that it did not run.
+* A command can address only one slot, so each stream is read by its own thread. A reply that arrives after `read` has
+  returned goes to the next call. Each stream has at most one read in flight, which preserves its order.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from typing import Any
+
+import redis
+from redis.crc import key_slot
+
+from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
+from outbox.settings.redis_url import Host
+from outbox.transport.redis.servers import Call, Command, Reading, Server
+
+#: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
+_READERS = 256
+_NODES = 64
+#: Maximum attempts for a redirected call. Nodes can learn of a slot migration at different times.
+_HOPS = 5
+#: Cooldown after a node times out, so that it does not keep delaying streams on other nodes.
+_REST_SECONDS = 5.0
+#: Allowance for a late blocking timeout: the server checks ten times per second (setting ``hz``).
+_LATE_SECONDS = 0.15
+#: Time to wait for in-flight reads on close. Entries that a longer read receives are later claimed by other workers.
+_END_SECONDS = 1.0
+
+_STATE: tuple[Call, ...] = (("", (b"CLUSTER", b"INFO")), ("", (b"CLUSTER", b"SLOTS")))
+
+
+class Cluster:
+    """The nodes of a cluster.
+
+    Args:
+        seeds: Initial nodes for discovery.
+        options: redis-py connection options for every node.
+    """
+
+    def __init__(self, seeds: Sequence[Host], options: Mapping[str, Any]) -> None:
+        self._seeds = list(seeds)
+        self._options = {"max_connections": 1 << 20, **options}
+        self._closed = False
+        self._begin_anew()
+        _clusters.add(self)
+
+    def _begin_anew(self) -> None:
+        """Reset the state. A forked child inherits no threads and must not use its parent's connections."""
+        self._known: dict[Host, Server] = {}
+        self._owners: dict[int, Host] = {}
+        self._current = threading.Event()  # set while the slot map is presumed current
+        self._lock = threading.Lock()
+        self._at_once = ThreadPoolExecutor(_NODES, thread_name_prefix="outbox-node")
+        self._readers = ThreadPoolExecutor(_READERS, thread_name_prefix="outbox-read")
+        self._reads: dict[tuple[tuple[str, str], str], Future[Any]] = {}
+        self._reads_end = 0.0
+        self._failures: list[TransportError] = []  # one at most
+
+    # --- calls ---
+
+    def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
+        replies: list[Any] = [None] * len(calls)
+        behind: list[Any] = []
+        left, asking = list(range(len(calls))), dict[int, Host]()
+        for _ in range(_HOPS):
+            self._look()
+            shares: dict[tuple[Host | None, bool], list[int]] = {}
+            for number in left:
+                owner = asking.get(number) or self._owners.get(key_slot(calls[number][0].encode()))
+                shares.setdefault((owner, number in asking), []).append(number)
+            asking, left = {}, []
+            for host, numbers, found in self._share_out(shares, calls, then):
+                behind += found[len(numbers) :]
+                for number, reply in zip(numbers, found, strict=False):
+                    replies[number] = reply
+                    if host is None or not isinstance(reply, TransportError) or reply.code not in ("MOVED", "ASK"):
+                        continue
+                    left.append(number)
+                    slot, target = _redirection(reply, host)
+                    if reply.code == "MOVED":
+                        self._owners[slot] = target
+                    else:
+                        asking[number] = target
+            if not left:
+                break
+        for number in left:
+            replies[number] = TransportUnavailable("Redis: the nodes do not agree who serves the slot", "MOVED")
+        failed = [number for number, reply in enumerate(replies) if isinstance(reply, TransportUnavailable)]
+        if failed:
+            self._current.clear()
+            self._look()
+            for number in failed:
+                replies[number] = _of_its_streams(replies[number])
+        return [*replies, *behind]
+
+    def _share_out(
+        self, shares: Mapping[tuple[Host | None, bool], list[int]], calls: Sequence[Call], then: Sequence[Command]
+    ) -> list[tuple[Host | None, list[int], list[Any]]]:
+        """Run each node's calls concurrently. Return (node, call indexes, replies) tuples."""
+        tasks = [(host, asking, numbers) for (host, asking), numbers in shares.items()]
+        *others, (host, asking, numbers) = tasks
+        futures = [
+            self._at_once.submit(self._at, host, [calls[number] for number in numbers], asking, then)
+            for host, asking, numbers in others
+        ]
+        mine = (host, numbers, self._at(host, [calls[number] for number in numbers], asking, then))
+        return [
+            *((host, numbers, future.result()) for (host, _, numbers), future in zip(others, futures, strict=True)), mine
+        ]  # fmt: skip
+
+    def _at(
+        self, host: Host | None, calls: Sequence[Call], asking: bool = False, then: Sequence[Command] = ()
+    ) -> list[Any]:
+        """Run calls on one node, each after ASKING if `asking` is set. A node failure becomes every call's reply."""
+        if host is None:
+            return [TransportUnavailable("Redis: no node of the cluster serves the slot", "CLUSTERDOWN")] * len(calls)
+        if self._closed:
+            return [TransportUnavailable("Redis: the transport was closed", "ConnectionError")] * len(calls)
+        sent = [each for call in calls for each in (("", (b"ASKING",)), call)] if asking else calls
+        try:
+            replies = self._server(host).run(sent, then)
+        except TransportUnavailable as error:
+            return [error] * len(calls)
+        return [*replies[1 : len(sent) : 2], *replies[len(sent) :]] if asking else replies
+
+    def _server(self, host: Host) -> Server:
+        if (known := self._known.get(host)) is not None:
+            return known
+        pool = redis.ConnectionPool(host=host[0], port=host[1], **self._options)
+        return self._known.setdefault(host, _Node(redis.Redis.from_pool(pool)))
+
+    # --- slot map --- ------
+
+    def _look(self) -> None:
+        """Reload the slot map if it may be stale.
+
+        Raises:
+            TransportUnavailable: No node reports a healthy cluster.
+        """
+        if self._current.is_set():
+            return
+        with self._lock:
+            if self._current.is_set():
+                return
+            last: object = "none was asked"
+            for host in dict.fromkeys([*self._owners.values(), *self._seeds]):
+                state, slots = self._at(host, _STATE)
+                wrong = next((reply for reply in (state, slots) if isinstance(reply, TransportError)), None)
+                if wrong is None and b"cluster_state:ok" in state:
+                    self._owners = _owners(slots, host)
+                    self._current.set()
+                    for gone in self._known.keys() - {*self._owners.values(), *self._seeds}:
+                        del self._known[gone]  # its connections close once unreferenced
+                    return
+                last = wrong or f"{_name(host)} says that the cluster is down"
+            code = last.code if isinstance(last, TransportError) else "CLUSTERDOWN"
+            raise TransportUnavailable(f"no node says that the cluster works; the last answer: {last}", code)
+
+    def nodes(self) -> Mapping[str, Server]:
+        self._look()
+        return {_name(host): self._server(host) for host in sorted(set(self._owners.values()))}
+
+    # --- blocking reads --- ----
+
+    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+        if self._failures:
+            raise self._failures.pop()
+        end = time.monotonic() + block_seconds + _LATE_SECONDS
+        self._reads_end = max(self._reads_end, end)
+        begun = [
+            self._begin(reader, key, command([key])) for key in keys if (reader, key) not in self._reads
+        ]  # fmt: skip
+        if not block_seconds:
+            wait(begun)
+        while True:
+            replies = self._collect(reader)
+            mine = [future for (who, _), future in self._reads.items() if who == reader]
+            if replies or self._failures or not mine or time.monotonic() >= end:
+                break
+            wait(mine, max(0.0, end - time.monotonic()), FIRST_COMPLETED)
+        if self._failures and not replies:
+            raise self._failures.pop()
+        return replies
+
+    def _begin(self, reader: tuple[str, str], key: str, command: tuple[Any, ...]) -> Future[Any]:
+        future = self._readers.submit(lambda: self.run([(key, command)])[0])
+        self._reads[reader, key] = future
+        return future
+
+    def _collect(self, reader: tuple[str, str]) -> list[Any]:
+        """Return the replies of completed reads, and save the first error for `read` to raise."""
+        replies = []
+        for who, key in [each for each, future in self._reads.items() if each[0] == reader and future.done()]:
+            try:
+                reply = self._reads.pop((who, key)).result()
+            except TransportError as error:
+                reply = error
+            if isinstance(reply, TransportError):
+                self._failures = self._failures or [reply]
+            elif reply:
+                replies.append(reply)
+        return replies
+
+    def unread(self) -> Mapping[tuple[str, str], list[Any]]:
+        wait(self._reads.values(), min(_END_SECONDS, max(0.0, self._reads_end - time.monotonic())))
+        return {reader: self._collect(reader) for reader in {reader for reader, _ in self._reads}}
+
+    def close(self) -> None:
+        self._closed = True
+        for executor in (self._at_once, self._readers):
+            executor.shutdown(wait=False, cancel_futures=True)
+        for server in self._known.values():
+            server.close()
+
+
+_clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for cluster in _clusters:
+        cluster._begin_anew()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+class _Node(Server):
+    """A cluster node that enters a cooldown after a timeout."""
+
+    _rests_until = 0.0
+
+    def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
+        if time.monotonic() < self._rests_until:
+            raise TransportUnavailable("Redis: a node did not answer just now", "TimeoutError")
+        try:
+            return super().run(calls, then)
+        except TransportUnavailable as error:
+            if error.code == "TimeoutError":
+                self._rests_until = time.monotonic() + _REST_SECONDS
+            raise
+
+
+def _owners(slots: Sequence[Any], asked: Host) -> dict[int, Host]:
+    """Parse a CLUSTER SLOTS reply. A missing host defaults to that of the queried node."""
+    owners: dict[int, Host] = {}
+    for first, last, primary, *_ in slots:
+        host, port = primary[:2]
+        known = host not in (None, b"", b"?")
+        owners |= dict.fromkeys(range(first, last + 1), (host.decode() if known else asked[0], int(port)))
+    return owners
+
+
+def _redirection(error: TransportError, asked: Host) -> tuple[int, Host]:
+    """Parse MOVED or ASK (``… 3999 127.0.0.1:6381``). A missing host defaults to that of the queried node."""
+    *_, slot, address = str(error.__cause__).split()
+    host, _, port = address.rpartition(":")
+    return int(slot), (host or asked[0], int(port))
+
+
+def _of_its_streams(error: TransportUnavailable) -> StreamUnusable:
+    found = StreamUnusable(str(error), error.code)
+    found.__cause__ = error
+    return found
+
+
+def _name(host: Host) -> str:
+    return f"{host[0]}:{host[1]}"

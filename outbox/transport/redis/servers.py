@@ -1,0 +1,217 @@
+"""Redis server access and error translation. See `outbox.transport.redis.cluster` for clusters.
+
+A call is a routing key and a command. Command names are sent as bytes to bypass redis-py's reply parsers, so replies
+are the same in every client version. A failed call returns a `TransportError` as its reply.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Protocol
+
+import redis
+from redis.client import NEVER_DECODE, PubSub
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import TimeoutError as RedisTimeoutError
+
+from outbox.errors import GroupLost, StreamUnusable, TransportError, TransportUnavailable
+from outbox.text.redaction import redact
+
+Command = tuple[Any, ...]
+Call = tuple[str, Command]
+#: SUBSCRIBE timeout. On a dead connection, a read can exceed its blocking time by this much.
+_SUBSCRIBED_SECONDS = 1.0
+#: Builds the read command for one key, or for several keys on the same server.
+Reading = Callable[[Sequence[str]], Command]
+
+
+class Servers(Protocol):
+    """A standalone server or a cluster."""
+
+    def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
+        """Run calls in one round trip per server. A failed call does not stop the others.
+
+        Each server involved runs `then` after its calls, on the same connection. Those replies follow the calls'
+        replies, grouped by server. Unavailable servers contribute none.
+
+        Raises:
+            TransportUnavailable: No server is available.
+        """
+
+    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+        """Run a blocking read on all keys, and return the replies of the streams that have entries.
+
+        Raises:
+            TransportError: A read failed before any reply arrived.
+        """
+
+    def unread(self) -> Mapping[tuple[str, str], list[Any]]:
+        """Return, per reader, the replies that `read` has not yet returned. Do not call `read` afterwards."""
+
+    def nodes(self) -> Mapping[str, Server]:
+        """Return the primaries by name. A standalone server has an empty name."""
+
+    def close(self) -> None:
+        """Close the connections."""
+
+
+class Server:
+    """A single server, accessed through any redis-py client."""
+
+    def __init__(self, client: redis.Redis) -> None:
+        self._client = client
+
+    def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
+        try:
+            with self._client.pipeline(transaction=False) as pipeline:
+                add: Callable[..., Any] = pipeline.execute_command
+                for command in (*(command for _, command in calls), *then):
+                    add(*command, **{NEVER_DECODE: True})
+                replies = pipeline.execute(raise_on_error=False)
+        except RedisError as error:  # connection-level whatever its code, so not specific to a stream
+            found = translated(error)
+            raise TransportUnavailable(str(found), found.code) from error
+        return [translated(reply) if isinstance(reply, RedisError) else reply for reply in replies]
+
+    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+        return [answer(self, "", command(keys))]
+
+    def unread(self) -> Mapping[tuple[str, str], list[Any]]:
+        return {}
+
+    def nodes(self) -> Mapping[str, Server]:
+        return {"": self}
+
+    def channels(self) -> PubSub:
+        """Return a redis-py pub/sub client."""
+        return self._client.pubsub()  # type: ignore[no-any-return,no-untyped-call]  # redis-py has no types for it
+
+    def close(self) -> None:
+        self._client.close()
+
+
+class Listener:
+    """Waits for pub/sub messages on a dedicated connection. In a cluster, every node receives all messages."""
+
+    def __init__(self, servers: Servers) -> None:
+        self._servers = servers
+        self._channels: frozenset[str] = frozenset()
+        self._heard: PubSub | None = None
+
+    def hear(self, channels: Sequence[str]) -> bool:
+        """Subscribe to channels. Return whether the subscription is new and may have missed messages.
+
+        Raises:
+            TransportError: Subscribing failed.
+        """
+        if self._channels == frozenset(channels):
+            return False
+        with self._translated():
+            if self._heard is None:
+                self._heard = random.choice(list(self._servers.nodes().values())).channels()
+            self._heard.subscribe(*channels)
+            left, end = len(channels), time.monotonic() + _SUBSCRIBED_SECONDS
+            while left:
+                message = self._heard.get_message(timeout=max(0.0, end - time.monotonic()))
+                if message is None and time.monotonic() >= end:
+                    raise RedisTimeoutError("SUBSCRIBE is not answered")
+                left -= message is not None and message["type"] == "subscribe"
+        self._channels = frozenset(channels)
+        return True
+
+    def wait(self, seconds: float) -> bool:
+        """Return whether a message was already buffered or arrives within `seconds`.
+
+        Raises:
+            TransportError: The listener is not connected.
+        """
+        with self._translated():
+            if self._heard is None:
+                raise RedisConnectionError("not listening")
+            return self._heard.get_message(timeout=seconds) is not None
+
+    def hear_nothing(self) -> None:
+        """Unsubscribe until the next `hear`."""
+        self._channels = frozenset()
+        if self._heard is not None:
+            with suppress(TransportError), self._translated():
+                self._heard.unsubscribe()  # type: ignore[no-untyped-call]  # untyped in redis-py
+
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            yield
+        except (RedisError, OSError) as error:
+            self.close()
+            raise (
+                translated(error)
+                if isinstance(error, RedisError)
+                else TransportUnavailable(f"Redis: {error}", "OSError")
+            ) from error
+
+    def close(self) -> None:
+        """Close the connection."""
+        heard, self._heard, self._channels = self._heard, None, frozenset()
+        if heard is not None:
+            with suppress(RedisError, OSError):
+                heard.close()
+
+
+def answer(server: Server | Servers, key: str, command: Command) -> Any:
+    """Run one command and return its reply. An error reply raises `TransportError`."""
+    (reply,) = server.run([(key, command)])
+    if isinstance(reply, TransportError):
+        raise reply
+    return reply
+
+
+#: Error codes that affect one stream, not the whole server.
+_STREAM_CODES = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR"})
+#: Error codes that the caller handles.
+_OTHER_CODES = frozenset({"BUSYGROUP", "NOSCRIPT"})
+#: redis-py drops the code from the text of the errors that it has classes for.
+_CODES = {
+    "OutOfMemoryError": "OOM",
+    "ReadOnlyError": "READONLY",
+    "NoPermissionError": "NOPERM",
+    "NoScriptError": "NOSCRIPT",
+    "ExecAbortError": "EXECABORT",
+    "MasterDownError": "MASTERDOWN",
+    "ClusterDownError": "CLUSTERDOWN",
+    "TryAgainError": "TRYAGAIN",
+    "ClusterCrossSlotError": "CROSSSLOT",
+    "MovedError": "MOVED",
+    "AskError": "ASK",
+}
+
+
+def translated(error: RedisError) -> TransportError:
+    """Translate a redis-py error by class or error code, preserving it as the cause.
+
+    The message is redacted because it can quote credentials (``unknown command 'AUTH', with args beginning with: …``).
+    """
+    text = redact(str(error))
+    if isinstance(error, RedisConnectionError | RedisTimeoutError):
+        return _caused(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)
+    code = getattr(error, "status_code", None) or _CODES.get(type(error).__name__) or text.partition(" ")[0]
+    if not code.isupper():  # old versions of the client drop ERR from the text
+        code = "ERR"
+    if code in ("NOGROUP", "UNBLOCKED"):
+        return _caused(GroupLost(f"Redis: {text}", code), error)
+    if code in ("MOVED", "ASK"):
+        what = "this server is one of a cluster, and REDIS_URL does not say so (redis+cluster://host:port)"
+        return _caused(StreamUnusable(f"Redis: {what}", code), error)
+    if code in _STREAM_CODES and isinstance(error, ResponseError):
+        return _caused(StreamUnusable(f"Redis: {text}", code), error)
+    if code in _OTHER_CODES:
+        return _caused(TransportError(f"Redis: {text}", code), error)
+    return _caused(TransportUnavailable(f"Redis: {text}", code), error)
+
+
+def _caused(error: TransportError, cause: BaseException) -> TransportError:
+    error.__cause__ = cause
+    return error

@@ -1,0 +1,38 @@
+"""Properties of the division of deliveries into transactions."""
+
+import random
+
+from consumer import Consumer
+from consumer.processing.outcomes import Limits, decode
+from consumer.processing.planning import plan
+from tests.support.bank import delivery
+
+CONSUMER = Consumer("bank", topics=["bank"])
+CONSUMER.on("single")(lambda event, session: None)
+CONSUMER.on_batch("batch1")(lambda events, session: None)
+CONSUMER.on_batch("batch2")(lambda events, session: None)
+
+
+def item(kind, key):
+    return decode(delivery(kind, key=key), CONSUMER, Limits())
+
+
+def test_plan_runs_every_item_once_and_keeps_the_order_of_each_key():
+    for seed in range(300):
+        rng = random.Random(seed)
+        kinds, keys = ["single", "batch1", "batch2", "unknown"], "abcdefgh"[: rng.randint(1, 8)]
+        items = [item(rng.choice(kinds), rng.choice([None, *keys])) for _ in range(rng.randint(0, 30))]
+        units = list(plan(items))
+        order = [each for unit in units for each in unit]
+        assert sorted(order, key=items.index) == items, seed
+        by_key = [[each for each in items if each.handler and each.event.key == key] for key in keys]
+        for sequence in [[each for each in items if each.is_single], *by_key]:
+            assert sorted(sequence, key=order.index) == sequence, seed
+        for unit in units:
+            assert len(unit) == 1 or {each.event.type for each in unit} in ({"batch1"}, {"batch2"}), seed
+            assert unit == sorted(unit, key=lambda each: each.event.key or ""), seed
+
+
+def test_events_of_other_keys_do_not_split_a_batch():
+    first, other, second = item("batch1", "a"), item("single", "b"), item("batch1", "a")
+    assert list(plan([first, other, second])) == [[other], [first, second]]

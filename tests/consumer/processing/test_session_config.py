@@ -1,0 +1,151 @@
+"""`session_factory` and the handler's annotation choose the Session's class and options."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal
+from functools import partial
+from typing import Annotated
+
+import pytest
+import sqlmodel
+from sqlalchemy import create_engine, func, literal, select
+from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.event import listen
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlmodel.ext.asyncio.session import AsyncSession as SQLModelAsyncSession
+
+from consumer import Consumer
+from outbox import SettingsError
+from outbox.errors import DatabaseUnavailable
+from tests.support.bank import Note, Wallet
+
+#: Has no tables, so any use of it fails.
+OTHER = create_engine("sqlite://")
+
+
+class RoutingSession(Session):
+    def get_bind(self, *_, **__):
+        return OTHER
+
+    def note(self):
+        self.add(Note(body="note"))
+
+
+FACTORIES = {
+    "class": RoutingSession,
+    "sessionmaker": sessionmaker(OTHER, class_=RoutingSession),
+    "binds": sessionmaker(binds={Note: OTHER}, class_=RoutingSession, autobegin=False),
+    "scoped": scoped_session(sessionmaker(OTHER, class_=RoutingSession)),
+    "async": async_sessionmaker(sync_session_class=RoutingSession),
+    "async_over_sessionmaker": async_sessionmaker(sync_session_class=sessionmaker(class_=RoutingSession)),
+}
+
+
+@pytest.mark.parametrize("kind", FACTORIES)
+def test_factory_supplies_the_class_but_not_the_engine(bank, kind):
+    async def handle_async(event, session):
+        session.sync_session.note()
+
+    bank.run(lambda event, session: session.note(), handle_async, session_factory=FACTORIES[kind])
+    assert bank.notes == ["note"] * 2
+
+
+def test_each_session_starts_with_the_factorys_options(bank):
+    def handle(event, session):
+        assert (session.autoflush, session.expire_on_commit, session.info.pop("app")) == (False, False, "bank")
+        session.add(Note(body="note"))
+
+    engine = OTHER.execution_options(schema_translate_map={None: "tenant"})
+    factory = sessionmaker(engine, autoflush=False, expire_on_commit=False, info={"app": "bank"})
+    bank.run(handle, handle, session_factory=factory)
+    assert bank.column("SELECT body FROM tenant.notes") == ["note"] * 2
+
+
+def test_scoped_session_is_the_handlers_during_the_call(bank):
+    scoped = scoped_session(sessionmaker(OTHER))
+    before = scoped()
+    bank.run(lambda event, session: (scoped.add(Note(body="note")), scoped.commit()), session_factory=scoped)
+    assert bank.notes == ["note"]
+    assert scoped() is before
+
+
+@pytest.mark.parametrize("raw", [False, True])
+def test_scoped_session_stays_in_the_transaction_after_remove(bank, raw):
+    scoped = scoped_session(sessionmaker(bank.engine()))
+
+    def handle(event, session):
+        for _ in range(2):
+            scoped.add(Note(body=str(event.payload)))
+            scoped.commit()
+            scoped.remove()
+        if event.payload == 0:
+            raise ValueError
+
+    assert bank.run(handle, handle, raw=raw, session_factory=scoped) == ["retry", "applied"]
+    assert bank.notes == ["1", "1"]
+    assert type(scoped()) is scoped.session_factory.class_
+
+
+@pytest.mark.parametrize(
+    ("factory", "message"),
+    [
+        (lambda: Session(), "must be a sessionmaker"),
+        (Session(), "must be a sessionmaker"),
+        (dict, "must be a sessionmaker"),
+        (sessionmaker(OTHER, binds={Note: create_engine("sqlite://")}), "several engines"),
+        (sessionmaker(twophase=True), "two-phase"),
+    ],
+)
+def test_unsupported_factory_is_rejected(factory, message):
+    with pytest.raises(SettingsError, match=message):
+        Consumer("bank", topics=["bank"], session_factory=factory)
+
+
+def sqlmodel_sync(event, session: sqlmodel.Session):
+    session.exec(sqlmodel.select(Wallet).where(Wallet.id == 1)).one().balance += 1
+
+
+def sqlmodel_annotated(event, session: Annotated[sqlmodel.Session, "dependency"]):
+    sqlmodel_sync(event, session)
+
+
+async def sqlmodel_async(event, session: SQLModelAsyncSession):
+    assert isinstance(session, SQLModelAsyncSession)
+    (await session.exec(sqlmodel.select(Wallet).where(Wallet.id == 1))).one().balance += 1
+
+
+@pytest.mark.parametrize("handler", [sqlmodel_sync, sqlmodel_annotated, sqlmodel_async])
+def test_annotation_chooses_the_class_with_or_without_a_factory(bank, handler):
+    commits = []
+    listen(factory := sessionmaker(), "after_commit", commits.append)
+    bank.run(handler)
+    bank.run(handler, session_factory=factory)
+    assert (bank.column("SELECT balance FROM wallets WHERE id = 1"), len(commits)) == ([2], 1)
+
+
+@pytest.mark.parametrize(
+    ("create", "maker"), [(create_engine, sessionmaker), (create_async_engine, async_sessionmaker)]
+)
+@pytest.mark.parametrize("as_execution_option", [False, True])
+def test_handlers_inherit_the_engines_settings(bank, create, maker, as_execution_option):
+    level = {"isolation_level": "SERIALIZABLE"}
+    engine = create(
+        bank.url.replace("postgresql:", "postgresql+psycopg:"),
+        connect_args={"options": "-c TimeZone=Asia/Riyadh -c search_path=tenant"},
+        json_serializer=partial(json.dumps, default=float),
+        json_deserializer=partial(json.loads, parse_float=Decimal),
+        **({"execution_options": level} if as_execution_option else level),
+    )
+    settings, seen = map(func.current_setting, ("transaction_isolation", "TimeZone", "search_path")), []
+    query = select(*settings, literal([Decimal("0.1")], JSONB))
+    bank.run(*[lambda _, session: seen.extend(session.execute(query))] * 2, session_factory=maker(engine))
+    assert seen == [("serializable", "Asia/Riyadh", "tenant", [Decimal("0.1")])] * 2
+
+
+def test_no_handler_runs_while_the_engines_settings_are_unknown(bank):
+    engine = create_engine(bank.url.replace("postgresql:", "postgresql+psycopg:"), connect_args={"user": "missing"})
+    with pytest.raises(DatabaseUnavailable, match="session_factory"):
+        bank.run(lambda _, session: session.add(Note(body="note")), session_factory=sessionmaker(engine))
+    assert (bank.notes, bank.failures) == ([], [])

@@ -1,0 +1,60 @@
+"""Measurements that cross from one process to another."""
+
+from __future__ import annotations
+
+import os
+import threading
+from dataclasses import fields
+from typing import Any, get_args
+
+import pytest
+
+from consumer.runtime.forwarding import Forwarder
+from outbox.telemetry import Claimed, Durations, Measurement, Outcomes
+from tests.support.waiting import eventually
+
+
+def test_what_children_measure_arrives_at_one_observer() -> None:
+    forwarder, seen = Forwarder(), list[Measurement]()
+    children = []
+    for number in range(3):
+        if (pid := os.fork()) == 0:
+            for _ in range(10):
+                forwarder.send(Outcomes("wallet", {"applied": number}, 0.5))
+            os._exit(0)
+        children.append(pid)
+    for pid in children:
+        os.waitpid(pid, 0)
+    threading.Thread(target=forwarder.receive, args=(seen.append,), daemon=True).start()
+    eventually(lambda: len(seen) == 30)
+    assert [seen.count(Outcomes("wallet", {"applied": n}, 0.5)) for n in range(3)] == [10, 10, 10]
+
+
+def test_nobody_waits_for_one_who_does_not_read() -> None:
+    forwarder, seen = Forwarder(), list[Measurement]()
+    for number in range(20_000):  # more than any buffer has room for
+        forwarder.send(Claimed("wallet", number, 0))
+    forwarder.send(Claimed("x" * 100_000, 0, 0))
+
+    def observe(measurement: Measurement) -> None:
+        seen.append(measurement)
+        raise RuntimeError  # a broken observer gets the next one all the same
+
+    threading.Thread(target=forwarder.receive, args=(observe,), daemon=True).start()
+    eventually(lambda: len(seen) > 10)
+    assert seen[:3] == [Claimed("wallet", number, 0) for number in range(3)]
+    before = len(seen)
+    eventually(lambda: forwarder.send(Claimed("late", 0, 0)) or Claimed("late", 0, 0) in seen)  # type: ignore[func-returns-value]
+    assert before < 20_000
+
+
+@pytest.mark.parametrize("kind", get_args(Measurement), ids=lambda kind: kind.__name__)
+def test_every_kind_can_cross(kind: Any) -> None:
+    values = {
+        "int": 3, "str": "a", "float": 0.5, "bool": True, "dict[str, int]": {"applied": 2}, "Durations": Durations.of([0.1, 9.0]),
+    }  # fmt: skip
+    made = kind(**{field.name: values[str(field.type).removesuffix(" | None")] for field in fields(kind)})
+    forwarder, seen = Forwarder(), list[Measurement]()
+    threading.Thread(target=forwarder.receive, args=(seen.append,), daemon=True).start()
+    forwarder.send(made)
+    eventually(lambda: seen == [made])

@@ -1,0 +1,31 @@
+"""What several workers of one process do at its end."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from consumer.runtime.threads import Crew
+
+
+@pytest.mark.parametrize("method", ["hand_back_unstarted", "abandon"])
+def test_a_worker_that_fails_or_hangs_keeps_no_other_from_handing_back(method: str) -> None:
+    others_are_done = threading.Event()
+
+    class Stub:
+        def __init__(self, work: Any) -> None:
+            setattr(self, method, work)
+
+    def fail() -> None:
+        raise OSError("away")
+
+    def hang() -> None:
+        assert others_are_done.wait(20)
+
+    crew = Crew.__new__(Crew)
+    crew._workers = [Stub(fail), Stub(hang), Stub(others_are_done.set)]  # type: ignore[list-item]
+    with pytest.raises(OSError, match="away"):
+        getattr(crew, method)()
+    assert others_are_done.is_set()

@@ -1,0 +1,266 @@
+"""What is read while a batch is in work is lost, doubled and delayed by nothing that may happen until it is processed."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from consumer import Consumer, Envelope, Order
+from consumer.processing.outcomes import Outcome
+from consumer.worker import Worker
+from outbox.errors import TransportUnavailable
+from outbox.transport import Delivery, MemoryTransport
+from tests.consumer.processing.test_outcomes import SOON, TOPIC, Database, drain, entry
+from tests.support.waiting import eventually
+
+APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
+#: Read in three rounds (16, 64 and 256, a quarter of what is asked for then), and the rest during the third.
+EVENTS, FIRST = 500, 16 + 64 + 256
+
+
+def many(order: Order = Order.ANY) -> Consumer:
+    consumer = Consumer("ledger", topics=[TOPIC], retry=SOON)
+
+    @consumer.on_batch("credited", raw=True, order=order)
+    def add(events: Sequence[Envelope], connection: Any) -> None:
+        ids = [event.id for event in events]
+        connection.execute("INSERT INTO public.effects SELECT 'ledger', id, 1 FROM unnest(%s::uuid[]) AS id", (ids,))
+
+    return consumer
+
+
+def filled(transport: MemoryTransport, events: int = EVENTS) -> MemoryTransport:
+    for number in range(events):
+        transport.add(TOPIC, entry(subject=f"{number}", version=2))
+    return transport
+
+
+def read_ahead(worker: Worker, transport: MemoryTransport) -> None:
+    """Work until the rest has been read, and not begun; on a busy machine as on a quick one, which reads more at once."""
+    found = Counter[Outcome]()
+    for _ in range(3):
+        worker._pace.quick = EVENTS
+        found += worker.run_once()
+    worker._pace.quick = EVENTS
+    assert found == {APPLIED: FIRST}
+    eventually(lambda: transport.pending("ledger", TOPIC) == EVENTS - FIRST)
+
+
+def test_who_is_killed_leaves_it_to_others(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    killed = start(many(), transport, claim_seconds=60)
+    read_ahead(killed, transport)
+    killed._claims.close()
+    other = start(many(), transport, claim_seconds=0.05)
+    assert drain(other, transport, deliveries=EVENTS - FIRST) == {APPLIED: EVENTS - FIRST}
+    assert killed.run_once() == {Outcome.DUPLICATE: EVENTS - FIRST}  # it was only frozen
+    assert database.effects == EVENTS
+
+
+def test_who_stops_hands_it_back_at_once_as_if_not_delivered(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    worker = start(many(), transport, claim_seconds=60)
+    read_ahead(worker, transport)
+    worker.stop()
+    worker.hand_back_unstarted()
+    found = transport.claim("ledger", "another", TOPIC, 60, EVENTS)
+    assert [delivery.count for delivery in found.deliveries] == [1] * (EVENTS - FIRST)
+    worker.close()
+    assert transport.claim("ledger", "third", TOPIC, 60, EVENTS).deliveries == []
+
+
+class ClosedUnderfoot(MemoryTransport):
+    """While the worker closes, when it has handed back all, the thread begins that lets others have what has not started."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.told: list[str] = []
+        self.worker: Worker | None = None
+        self.early = threading.Thread(target=self._hand_back)
+
+    def _hand_back(self) -> None:
+        assert self.worker
+        self.worker.hand_back_unstarted()
+
+    def forget_consumers(self, *arguments: Any) -> list[str]:
+        if self.worker and not self.early.ident:
+            self.early.start()
+            eventually(lambda: self.told)
+        return super().forget_consumers(*arguments)
+
+    def hand_back(self, *arguments: Any) -> None:
+        if threading.current_thread() is self.early:
+            self.told.append("begins")
+            threading.Event().wait(0.2)  # the way to the server, and back
+            self.told.append("ends")
+        super().hand_back(*arguments)
+
+    def close(self) -> None:
+        self.told.append("closed")
+        super().close()
+
+
+def test_nothing_is_closed_while_it_is_handed_back(database: Database, start: Callable[..., Worker]) -> None:
+    transport = ClosedUnderfoot()
+    worker = start(many(), filled(transport, 1))
+    worker.run_once()
+    transport.worker = worker
+    worker.stop()
+    worker.close()
+    transport.early.join()
+    assert transport.told == ["begins", "ends", "closed"]
+    worker.hand_back_unstarted()
+    assert transport.told == ["begins", "ends", "closed"], "there is nothing left, and no connection"
+
+
+def test_it_is_renewed(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    worker = start(many(), transport, claim_seconds=0.3)
+    read_ahead(worker, transport)
+    before = {number: p.delivered_at for number, p in transport._group("ledger", TOPIC).pending.items()}
+    eventually(lambda: all(p.delivered_at > before[n] for n, p in transport._group("ledger", TOPIC).pending.items()))
+    assert len(before) == EVENTS - FIRST
+
+
+def test_where_no_thread_can_be_started_it_is_read_later(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = threading.Thread.start
+
+    def refused(thread: threading.Thread) -> None:
+        if thread.name == "read-ahead":
+            raise RuntimeError("can't start new thread")
+        begin(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", refused)
+    transport = filled(MemoryTransport())
+    worker = start(many(), transport)
+    assert drain(worker, transport, deliveries=EVENTS) == {APPLIED: EVENTS}
+    worker.close()
+
+
+class LosesReply(MemoryTransport):
+    """Delivers, and loses the reply on its way, the fourth time that there was one."""
+
+    replies = 0
+
+    def read(self, *arguments: Any, **options: Any) -> list[Delivery]:
+        found = super().read(*arguments, **options)
+        self.replies += bool(found)
+        if found and self.replies == 4:
+            raise TransportUnavailable("lost", "ConnectionError")
+        return found
+
+
+def test_a_lost_reply_costs_time(database: Database, start: Callable[..., Worker]) -> None:
+    transport = LosesReply()
+    filled(transport)
+    worker = start(many(), transport, claim_seconds=0.05)
+    read_ahead(worker, transport)
+    done = Counter[Outcome]()
+    with pytest.raises(TransportUnavailable, match="lost"):
+        eventually(lambda: done.update(worker.run_once()))  # it may take them over before it learns of the loss
+    eventually(lambda: done.total() >= EVENTS - FIRST or done.update(worker.run_once()))
+    assert done == {APPLIED: EVENTS - FIRST}
+    assert database.effects == EVENTS
+
+
+def test_the_group_may_go_meanwhile(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    worker = start(many(), transport, claim_seconds=60)
+    read_ahead(worker, transport)
+    transport.drop_group("ledger", TOPIC)
+    outcomes = drain(worker, transport, deliveries=2 * EVENTS - FIRST)  # the new group begins anew
+    assert outcomes == {APPLIED: EVENTS - FIRST, Outcome.DUPLICATE: EVENTS}
+    assert database.effects == EVENTS
+
+
+def test_a_newer_version_may_come_first(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    worker = start(many(Order.LATEST), transport, claim_seconds=60)
+    read_ahead(worker, transport)
+    transport.add(TOPIC, entry(subject=f"{EVENTS - 1}", version=3))
+    assert start(many(Order.LATEST), transport, claim_seconds=60).run_once() == {APPLIED: 1}
+    assert worker.run_once() == {APPLIED: EVENTS - FIRST - 1, STALE: 1}
+
+
+def test_slow_events_are_left_to_others(database: Database, start: Callable[..., Worker]) -> None:
+    transport = filled(MemoryTransport())
+    worker = start(many(), transport, claim_seconds=60)
+    worker.run_once(), worker.run_once()
+    worker._pace.quick = 10  # events in half a second
+    assert worker.run_once() == {APPLIED: 10}
+    assert transport.pending("ledger", TOPIC) == 246
+    assert worker._pace.count == 40  # and no more are read at once
+
+
+def test_events_that_become_slow_are_committed_before_all_of_a_batch_has_run(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By the pace of those before, which were quick, they would hold their locks for long."""
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.2)
+    consumer, done = Consumer("ledger", topics=[TOPIC]), list[str]()
+
+    @consumer.on("credited", raw=True)
+    def add(event: Envelope, connection: Any) -> None:
+        if len(done) >= 16 + 64:
+            time.sleep(0.01)
+        connection.execute("INSERT INTO public.effects VALUES ('ledger', %s, 1)", (event.id,))
+        done.append(event.key or "")
+
+    transport = filled(MemoryTransport(), 180)
+    worker = start(consumer, transport, claim_seconds=60)
+    found = [worker.run_once()[APPLIED] for _ in range(3)]
+    assert found[:2] == [16, 64]
+    assert 0 < found[2] <= 21
+    assert database.effects == sum(found)
+    assert drain(worker, transport, deliveries=180 - sum(found)) == {APPLIED: 180 - sum(found)}
+    assert len(done) == len({*done}) == 180
+
+
+def test_what_a_call_costs_by_itself_makes_batches_no_smaller(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would pay it more often: so one event a call would be the end."""
+    monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.05)
+    consumer, calls = Consumer("ledger", topics=[TOPIC]), list[int]()
+
+    @consumer.on_batch("credited", raw=True)
+    def refresh(events: Sequence[Envelope], connection: Any) -> None:
+        connection.execute("SELECT pg_sleep(0.1)")
+        calls.append(len(events))
+
+    transport = filled(MemoryTransport())
+    drain(start(consumer, transport), transport, deliveries=EVENTS)
+    assert calls == [16, 64, 256, EVENTS - FIRST]
+
+
+def test_one_answer_has_few_events_whatever_the_last_were_like(
+    database: Database, start: Callable[..., Worker]
+) -> None:
+    """Small ones make us ask for many, and each of these may have a megabyte."""
+    asked = []
+
+    class Watched(MemoryTransport):
+        def read(self, group: str, consumer: str, streams: Sequence[str], count: int, *rest: Any) -> list[Delivery]:
+            found = super().read(group, consumer, streams, count, *rest)
+            asked.append((count, sum(len(delivery.fields[b"data"]) for delivery in found)))
+            return found
+
+    transport = Watched()
+    worker = start(many(), transport)
+    for _ in range(3):
+        filled(transport, worker._pace.count)
+        worker.run_once()
+    worker._pace.count = worker._pace.quick = 1000
+    for _ in range(1000):
+        transport.add(TOPIC, entry(payload={"text": "x" * 100_000}))
+    asked.clear()
+    assert worker.run_once() == {APPLIED: 256}
+    assert [count for count, size in asked if size] == [256]
+    assert worker._pace.count < 256

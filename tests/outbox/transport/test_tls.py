@@ -1,0 +1,150 @@
+"""docs/operations/tls.md as it stands: its commands make the certificates, its addresses work, and its errors are what comes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox import doctor
+from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
+from outbox.postgres import schema
+from outbox.settings import RelaySettings
+from pytest_outbox import missing
+from tests.outbox.transport.test_connections import with_tls
+from tests.support.relay_harness import ROOT, Bench, drain
+from tests.support.snippets import shown
+
+PAGE = (ROOT / "docs/operations/tls.md").read_text()
+
+
+@pytest.fixture(scope="module")
+def folder() -> Iterator[Path]:
+    """An authority, certificates for ``localhost`` and the client ``relay``, and another authority."""
+    if shutil.which("openssl") is None:
+        missing("no openssl here")
+    authority, *member = re.findall(r"^\$ (openssl .*)$", PAGE, re.MULTILINE)
+    with tempfile.TemporaryDirectory() as made:  # not pytest's: the server's account must get there
+        os.chmod(made, 0o755)
+        (Path(made) / "other").mkdir()
+        for command, where, name in [
+            (authority, made, ""), (authority, f"{made}/other", ""),
+            *((command, made, name) for name in ("localhost", "relay") for command in member),
+        ]:  # fmt: skip
+            subprocess.run(
+                ["sh", "-ec", command], cwd=where, env=os.environ | {"NAME": name}, check=True, capture_output=True
+            )
+        yield Path(made)
+
+
+def address(name: str, folder: Path, port: int, *, client: bool = False) -> str:
+    """The page's own, with our files and port."""
+    first, more = re.findall(rf"export {name}=['\"](.*)['\"]$", PAGE, re.MULTILINE)
+    url = first + (more.removeprefix(f"${name}") if client else "")
+    url = url.replace("/etc/ssl", str(folder)).replace("redis.example.com:6379", f"localhost:{port}")
+    return url.replace("db.example.com/shop", f"localhost:{port}/postgres")
+
+
+@pytest.fixture
+def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
+    """The port of a server that takes nobody without TLS, and ``relay`` by certificate; the wheel's cannot."""
+    capable = [path for path in postgres_servers().values() if path.is_relative_to("/usr/lib/postgresql")]
+    if not capable:
+        missing("no PostgreSQL with TLS here (apt-get install postgresql)")
+    (folder / "hba").write_text("hostssl all postgres all trust\nhostssl all relay all cert\n")
+    key = folder / "server.key"
+    shutil.copy(folder / "localhost.key", key)
+    key.chmod(0o600)
+    if os.getuid() == 0:
+        shutil.chown(key, "nobody")  # whom the server runs as then
+    files = {"db.example.com.pem": "localhost.pem", "db.example.com.key": "server.key", "ca.pem": "ca.pem"}
+    settings = {"hba_file": f"{folder}/hba"}
+    for name, file, value in re.findall(
+        r"^(\w+) = (?:'(.+?)'|(\w+))", shown("docs/operations/tls.md", "servers"), re.MULTILINE
+    ):
+        settings[name] = f"{folder}/{files[file]}" if file else value
+    port = own_postgres(binaries=capable[-1], settings=settings).port
+    assert port is not None
+    url = address("DATABASE_URL", folder, port).replace("relay@", "postgres@")
+    for package in ("outbox", "consumer"):
+        schema.upgrade(url, package)
+    with psycopg.connect(url) as connection:
+        connection.execute("CREATE ROLE relay LOGIN SUPERUSER")
+    return port
+
+
+@pytest.fixture
+def streams(folder: Path) -> Iterator[int]:
+    """The TLS port of a server that wants certificates."""
+    server, port = with_tls(*(folder / name for name in ("localhost.pem", "localhost.key", "ca.pem")))
+    assert set(re.findall(r" (tls-[a-z-]+) ", shown("docs/operations/tls.md", "servers"))) == server.settings.keys() - {
+        "tls-auth-clients"
+    }
+    yield port
+    server.close()
+
+
+def test_everything_works_by_certificate_and_a_wrong_one_is_named(folder: Path, database: int, streams: int) -> None:
+    database_url = address("DATABASE_URL", folder, database, client=True)
+    redis_url = address("REDIS_URL", folder, streams, client=True)
+    with Bench(database_url, redis_url) as bench:
+        assert bench.db.pgconn.ssl_in_use
+        ids = bench.write(3)
+        assert drain(bench.relay()).published == 3
+        assert bench.consume() == Counter(dict.fromkeys(ids, 1))
+    other, ours = f"{folder}/other/ca.pem", f"{folder}/ca.pem"
+    for name, url in (("database", database_url), ("redis", redis_url)):
+        assert said(database_url, redis_url, name, url.replace(ours, other)) == "certificate verify failed"
+        assert said(database_url, redis_url, name, url.replace("localhost", "127.0.0.1")) == (
+            "certificate is not valid for" if name == "redis" else "does not match host name"
+        )
+        wants_one = {"certificate required", "EOF occurred in violation of protocol"}  # by who is faster
+        assert said(database_url, redis_url, name, re.sub(r"&ssl(_?cert).*", "", url)) in (
+            wants_one if name == "redis" else {"requires a valid client certificate"}
+        )
+    found = said(database_url, redis_url, "redis", redis_url.replace("rediss://", "redis://").partition("?")[0])
+    assert found in ("Connection closed by server", "Connection reset by peer")
+
+
+def said(database_url: str, redis_url: str, name: str, url: str) -> str:
+    """The first of the page's reasons that the doctor's words have, if this is the address."""
+    given: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url} | {f"{name}_url": url}
+    (found,) = (each.what for each in doctor.examine(RelaySettings(**given)) if each.code == f"{name}-unavailable")
+    reasons = re.findall(r"`([^`]+)`", " ".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE)))
+    return next((reason for reason in reasons if reason in found), found)
+
+
+def test_a_server_without_tls_is_refused(
+    folder: Path, postgres_url: str, own_valkey: Callable[..., ValkeyServer]
+) -> None:
+    """Also where an attacker has taken it away."""
+    plain = own_valkey().port
+    assert plain is not None
+    port = psycopg.conninfo.conninfo_to_dict(postgres_url)["port"]
+    database_url, redis_url = address("DATABASE_URL", folder, int(port or 5432)), address("REDIS_URL", folder, plain)
+    assert said(database_url, redis_url, "database", database_url) == "server does not support SSL"
+    assert said(database_url, redis_url, "redis", redis_url) == "Timeout connecting to server"
+
+
+@pytest.mark.parametrize(("name", "purpose"), [("localhost", "sslserver"), ("relay", "sslclient")])
+def test_certificates_pass_strict_verification(folder: Path, name: str, purpose: str) -> None:
+    """Python 3.13 and later verify strictly by default."""
+    command = ["openssl", "verify", "-x509_strict", "-purpose", purpose, "-CAfile", "ca.pem", f"{name}.pem"]
+    subprocess.run(command, cwd=folder, check=True)
+
+
+def test_system_root_certificates_come_from_ssl_cert_file(
+    folder: Path, database: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(folder / "ca.pem"))
+    with psycopg.connect(address("DATABASE_URL", folder, database, client=True), sslrootcert="system") as connection:
+        assert connection.pgconn.ssl_in_use
