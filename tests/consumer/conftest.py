@@ -14,7 +14,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.postgres import schema
 from outbox.transport import MemoryTransport
-from tests.consumer.processing.test_outcomes import Database
+from tests.support.wallet import Database
 
 
 @pytest.fixture

@@ -27,11 +27,11 @@ from consumer.processing.processor import Processor
 from outbox import NoTransaction, SchemaError, SettingsError
 from outbox.errors import InvalidKey
 from outbox.postgres import schema
-from tests.consumer.processing.test_outcomes import deliveries, entry, stored_outcomes
-from tests.outbox.writer.test_writer import ASYNC, SYNC, Doing, dialect, opened, opened_async
 from tests.support.bouncer import Bouncer
+from tests.support.drivers import ASYNC, SYNC, Doing, dialect, opened, opened_async
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
+from tests.support.wallet import deliveries, entry, stored_outcomes
 
 SCOPE = "payment-webhooks"
 DAY = 86_400

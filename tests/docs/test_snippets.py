@@ -21,26 +21,19 @@ import tomllib
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
 import typer
 import yaml
 
-import consumer.cli
-import outbox.cli
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
+from tests.support.command_lines import OTHERS, OURS, check_call
 from tests.support.snippets import PAGES, ROOT, Block, blocks
 
 #: Their tests write all files that they show, and run them.
 RUN_AS_WRITTEN = {"README.md", "docs/tutorial.md", "docs/how-to/testing.md"}
-#: Programs of others that a reader is told to call.
-OTHERS = {
-    ".", "cat", "curl", "cut", "docker", "echo", "export", "grep", "jobs", "kill", "kubectl", "openssl", "printf", "psql", "python", "python3",
-    "redis-cli", "sha256sum", "ssh", "true", "uvicorn",
-}  # fmt: skip
 #: What a shell does by itself, so that no list of processes has its arguments.
 BUILT_IN = {".", "echo", "export", "jobs", "kill", "printf", "true"}
 #: An argument that has a password in it, or may have one: an address with a login, a variable with an address or a password.
@@ -51,10 +44,6 @@ TELLS = re.compile(
 WrongUsage: type[Exception] = typer.BadParameter.mro()[
     1
 ]  # click's, or that of the copy which typer has in newer versions
-OURS: dict[str, Any] = {
-    "outbox": typer.main.get_command(outbox.cli.app),
-    "consumer": typer.main.get_command(consumer.cli.app),
-}
 
 
 @pytest.mark.parametrize("block", [block for page in PAGES for block in blocks(page)], ids=str)
@@ -108,27 +97,6 @@ def calls(line: str) -> Iterator[list[str]]:
             call = []
         elif call or not re.match(r"\w+=|opentelemetry-instrument$|\$$", word):
             call.append(word)
-
-
-def check_call(words: list[str]) -> None:
-    """Raises what says why it cannot be called so."""
-    program, *rest = words
-    if program in OURS:
-        command = OURS[program]
-        while hasattr(command, "commands"):
-            assert rest, f"{program}: what?"
-            assert rest[0] in command.commands, f"{program}: there is no {rest[0]}"
-            command, rest = command.commands[rest[0]], rest[1:]
-        command.make_context(program, rest)
-    elif program == "make":
-        made = (ROOT / "Makefile").read_text()
-        for word in rest:
-            assert re.search(rf"^{word}:|\$\({word.partition('=')[0]}\)", made, re.MULTILINE), word
-    elif program == "pip":
-        extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-        assert set(re.findall(r"outbox-consumer\[(\w+)\]", " ".join(rest))) <= extras.keys()
-    else:
-        assert program in OTHERS, f"{program}: neither ours nor known"
 
 
 def check_commands(text: str) -> None:

@@ -20,7 +20,7 @@ import yaml
 
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
-from tests.docs.test_snippets import check_call
+from tests.support.command_lines import check_call
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually

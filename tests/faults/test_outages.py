@@ -31,11 +31,11 @@ from outbox.operations import opened, status
 from outbox.operations.replay import Selection, replay
 from outbox.postgres import schema as schemas
 from outbox.telemetry import StreamFailed
-from tests.consumer.processing.test_outcomes import TABLES, wallet
 from tests.support.forkserver import Child
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import ROOT, TOPIC, Bench, QueueBench, drain, ledger
 from tests.support.waiting import eventually, lasting
+from tests.support.wallet import TABLES, wallet
 
 CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
 QUICK = {

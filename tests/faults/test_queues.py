@@ -37,7 +37,7 @@ from outbox.errors import StreamUnusable
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, Settled
-from tests.consumer.worker.test_faults import QueueSite, job
+from tests.support.consumer_harness import QueueSite, job
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually, in_time, lasting
 

@@ -21,9 +21,9 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from consumer.dashboard.app import create_app
 from outbox.settings import DashboardSettings
 from pytest_outbox import missing
-from tests.consumer.dashboard.test_dashboard import TOKEN, left
-from tests.consumer.dashboard.test_dashboard import letters as letters
 from tests.support import dashboard_example as example
+from tests.support.dashboard import TOKEN, left
+from tests.support.dashboard import letters as letters
 
 PAGES = (
     "/",

@@ -10,7 +10,6 @@ import threading
 import time
 import urllib.request
 import uuid
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -21,11 +20,8 @@ from flask.testing import FlaskClient
 from psycopg.conninfo import make_conninfo
 from werkzeug.test import TestResponse
 
-from consumer import Consumer, Reject
 from consumer.dashboard.app import Sources, create_app
 from consumer.dashboard.guard import Attempts
-from consumer.ledger import Operations
-from outbox import Event, record
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
 from outbox.operations import Aside, GroupStatus, Overview, Status, StreamStatus
@@ -33,12 +29,11 @@ from outbox.operations.rates import Look
 from outbox.operations.trace import Newest, Trace
 from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
+from tests.support.dashboard import HOSTILE, TOKEN, left
+from tests.support.dashboard import letters as letters
 from tests.support.paths import ROOT
 from tests.support.probing import free_port
 
-TOKEN = "a-token-of-the-tests"
-#: Text that would become markup, or turn the rest of its line around.
-HOSTILE = "<script>alert('x')</script>\u202e\x1b[31m"
 CHANGING = ("/dead/wallet/requeue", "/dead/wallet/discard")
 
 
@@ -238,31 +233,6 @@ def test_an_event_is_found_by_its_key() -> None:
 
 
 # --- dead letters -----------------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def letters(database_url: str, outbox_run: Callable[..., Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Three dead letters of a consumer, numbers 1 to 3."""
-    wallet = Consumer("wallet", topics=["payments"])
-
-    @wallet.on("payment.received")
-    def refuse(event: Any, session: Any) -> None:
-        raise Reject(HOSTILE)
-
-    with psycopg.connect(database_url) as connection:
-        events = [
-            Event(topic="payments", type="payment.received", key=f"w{n}", payload={"secret": HOSTILE}) for n in range(3)
-        ]
-        record(connection, *events)
-        connection.commit()
-        outbox_run(wallet)
-        connection.autocommit = True
-        yield connection
-
-
-def left(connection: psycopg.Connection[Any]) -> dict[str, int]:
-    """What waits, and what is dead."""
-    return {what: number for what, _, number, *_ in Operations("wallet").sums(connection)}
 
 
 def test_letters_are_requeued_and_discarded_after_a_page_that_says_how_many(

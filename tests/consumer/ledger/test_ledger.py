@@ -15,7 +15,7 @@ from consumer import ledger as ledgers
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, Selection, Wait
 from outbox.envelope import Envelope, uuid7
 from outbox.transport import Delivery
-from tests.consumer.processing.test_outcomes import stored_outcomes
+from tests.support.wallet import stored_outcomes
 
 TOPIC = "accounts"
 KEY = Entity(TOPIC, "", "A")

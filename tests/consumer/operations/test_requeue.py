@@ -30,9 +30,9 @@ from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, discard, requeue
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from tests.outbox.writer.test_values import process_time_zone as process_time_zone
 from tests.support import forkserver
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, Bench, drain, note
+from tests.support.time_zones import process_time_zone as process_time_zone
 from tests.support.waiting import eventually
 
 NAME = "shop"

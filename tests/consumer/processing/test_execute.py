@@ -16,8 +16,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from consumer import Consumer, Envelope, Execute, Order
 from consumer.processing.pipeline import Pipeline
 from consumer.processing.processor import Processor
-from tests.consumer.processing.test_failures import APPLIED, PARKED, RETRY, bad, three
-from tests.consumer.processing.test_outcomes import SOON, TOPIC, Database, deliveries, entry
+from tests.support.failing_handlers import APPLIED, PARKED, RETRY, bad, three
+from tests.support.wallet import SOON, TOPIC, Database, deliveries, entry
 
 
 class Base(DeclarativeBase):

@@ -22,7 +22,7 @@ from psycopg import sql
 from psycopg.rows import dict_row
 from sqlalchemy import text
 
-from consumer import Consumer, Envelope, Order, Reject, Retry
+from consumer import Envelope, Order, Reject, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.processing.transactions import driver_connection
@@ -34,29 +34,21 @@ from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 from outbox.postgres import schema as schemas
 from outbox.transport import MemoryTransport
 from outbox.transport.base import Claim, Delivery
-from tests.consumer.processing.test_outcomes import TOPIC, Database, Name, credit, deliveries, entry, rename, wallet
+from tests.support.failing_handlers import (
+    APPLIED,
+    DEAD,
+    DUPLICATE,
+    IGNORED,
+    PARKED,
+    RETRY,
+    STALE,
+    bad,
+    errors,
+    three,
+)
 from tests.support.proxy import Proxy
 from tests.support.waiting import eventually
-
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
-
-
-def bad(handler: Any, **options: Any) -> Consumer:
-    """A consumer whose events of type ``bad`` meet this handler; others are credits."""
-    consumer = wallet()
-    consumer.on("bad", **options)(handler)
-    return consumer
-
-
-def three(kind: str = "bad") -> list[Delivery]:
-    """Three events, the middle one of this type; handlers run in this order."""
-    return deliveries(entry(subject="A"), entry(kind, subject="B"), entry(subject="C"))
-
-
-def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Actions of our errors."""
-    return [r.action for r in caplog.records if r.levelno >= logging.ERROR and not r.name.startswith("sqlalchemy")]  # type: ignore[attr-defined]
-
+from tests.support.wallet import TOPIC, Database, Name, credit, deliveries, entry, rename, wallet
 
 # --- lost connections --------------------------------------------------------------------------------------------------
 

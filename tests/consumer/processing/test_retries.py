@@ -34,7 +34,9 @@ from outbox.postgres import schema as schemas
 from outbox.telemetry import repeats
 from outbox.transport import Delivery
 from outbox.transport.memory import MemoryTransport
-from tests.consumer.processing.test_outcomes import (
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
+from tests.support.wallet import (
     SOON,
     TOPIC,
     Database,
@@ -46,8 +48,6 @@ from tests.consumer.processing.test_outcomes import (
     rename,
     wallet,
 )
-from tests.support.snippets import shown
-from tests.support.waiting import eventually
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 
@@ -772,7 +772,7 @@ def test_each_event_has_its_own_transaction_and_failures_run_once(
 
 
 def test_what_a_failed_handler_loaded_is_not_seen_by_the_next(database: Database, engine: sqlalchemy.Engine) -> None:
-    from tests.consumer.processing.test_outcomes import Name
+    from tests.support.wallet import Name
 
     def handler(event: Envelope, session: Session) -> None:
         session.add(Name(name=event.payload["name"]))

@@ -9,67 +9,17 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from outbox import Job
-from outbox.embedded import ValkeyServer
-from outbox.envelope import uuid7
-from tests.consumer.worker.test_faults import KEY, SITES, QueueSite, Site, both
+from tests.support.consumer_harness import KEY, QueueSite, Site, both
 from tests.support.probing import free_port, health
+from tests.support.process_tree import HANDLERS, children, effects, send, wide, working
+from tests.support.process_tree import site as site
 from tests.support.waiting import eventually
 
-HANDLERS = """
-import ctypes, os, signal, sys, time
-from pathlib import Path
-from consumer import Consumer, Retry
-
-wallet = Consumer("ledger", topics=["accounts"], retry=Retry(attempts=3, first_seconds=0.2))
-
-def start(event):
-    with open(os.environ["STARTS"], "a") as starts:
-        starts.write(f"{event.id} {os.getpid()}\\n")
-
-@wallet.on("credited", raw=True)
-def credit(event, connection):
-    start(event)
-    connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
-    connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")
-
-@wallet.on_batch("counted", raw=True)
-def count(events, connection):
-    for event in events:
-        connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
-    for event in events:
-        if event.payload:
-            start(event)
-            os._exit(137)
-
-@wallet.on("exit", raw=True)
-def leave(event, connection):
-    start(event)
-    os._exit(137)
-
-@wallet.on("kill", raw=True)
-def kill(event, connection):
-    start(event)
-    os.kill(os.getpid(), signal.SIGKILL)
-
-@wallet.on("crash", raw=True)
-def crash(event, connection):
-    start(event)
-    ctypes.string_at(0)
-
-@wallet.on("hang", raw=True)
-def hang(event, connection):
-    start(event)
-    while not Path("go").exists():
-        time.sleep(0.01)
-    connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
-"""
 ORPHAN = """
 import subprocess
 @wallet.on("orphan", raw=True)
@@ -80,50 +30,8 @@ def orphan(event, connection):
 DEADLY = ("exit", "kill", "crash")
 
 
-@pytest.fixture
-def site(
-    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Site]:
-    with ExitStack() as stack:
-        found = SITES[getattr(request, "param", "stream")](database_url, own_valkey().url, tmp_path, stack)
-        found.hand_out(HANDLERS)
-        yield found
-
-
-def send(site: Site, *types: str, data: str = "{}") -> list[str]:
-    ids = [str(uuid7()) for _ in types]
-    if isinstance(site, QueueSite):
-        site.lists.enqueue(
-            [
-                Job(queue="accounts", type=kind, key="A", payload={}, id=uuid.UUID(job))
-                for job, kind in zip(ids, types, strict=True)
-            ]
-        )
-        return ids
-    with site.redis.pipeline(transaction=False) as pipeline:
-        for event_id, kind in zip(ids, types, strict=True):
-            pipeline.xadd(KEY, {"id": event_id, "type": kind, "subject": "A", "data": data})
-        pipeline.execute()
-    return ids
-
-
-def wide(site: Site, *options: str, before: Sequence[str] = (), **environment: str) -> subprocess.Popen[bytes]:
-    """A consumer whose claims end so late that nothing in a test waits for it."""
-    slow = {"CONSUMER_CLAIM_SECONDS": "600"} | environment
-    return site.run("consumer", "run", "shop:wallet", *options, before=before, **slow)
-
-
-def children(parent: subprocess.Popen[bytes]) -> list[int]:
-    return [int(pid) for pid in Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text().split()]
-
-
 def starts(site: Site) -> Counter[str]:
     return Counter(line.split()[0] for line in site.starts.read_text().splitlines())
-
-
-def effects(site: Site) -> Counter[str]:
-    with site.connect() as connection:
-        return Counter(str(event_id) for (event_id,) in connection.execute("SELECT event_id FROM public.effects"))
 
 
 def letters(site: Site) -> dict[str, tuple[str, str]]:
@@ -253,22 +161,6 @@ def test_whoever_is_killed_from_outside_takes_nobody_along(site: Site) -> None:
 
 
 # --- parent and children -----------------------------------------------------------------------------------------------------
-
-
-def working(site: Site, number: int) -> set[int]:
-    """The processes that handlers ran in, once there are so many."""
-
-    sent: list[str] = []
-
-    def found() -> set[int]:
-        begun = [int(line.split()[1]) for line in site.starts.read_text().splitlines()]
-        if len(begun) >= len(sent):  # no more than they get through: who starts slowly would find thousands
-            sent.extend(send(site, *["credited"] * 20))
-        return set(begun)
-
-    pids = eventually(lambda: pids if len(pids := found()) >= number else set())
-    eventually(lambda: site.pending() == 0 and site.unread() == 0)
-    return pids
 
 
 def test_sigterm_ends_them_all(site: Site) -> None:

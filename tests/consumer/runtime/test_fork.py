@@ -25,13 +25,13 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
-from tests.consumer.runtime.test_concurrency import children, send, wide, working
-from tests.consumer.runtime.test_concurrency import site as site
-from tests.consumer.worker.test_faults import Site
-from tests.outbox.transport.test_connections import certificates as certificates
-from tests.outbox.transport.test_connections import tls_server as tls_server
 from tests.support.cluster import Cluster
+from tests.support.consumer_harness import Site
 from tests.support.paths import ROOT
+from tests.support.process_tree import children, send, wide, working
+from tests.support.process_tree import site as site
+from tests.support.tls import certificates as certificates
+from tests.support.tls import tls_server as tls_server
 from tests.support.waiting import eventually
 
 #: Records 50 events in the parent, and 50 in each of four children, which also consume, with a transport that the parent has used.

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from outbox.embedded import ValkeyServer
-from tests.consumer.runtime.test_concurrency import children, effects, send
-from tests.consumer.worker.test_faults import QueueSite, Site
 from tests.support.cluster import Cluster
+from tests.support.consumer_harness import QueueSite, Site
+from tests.support.process_tree import children, effects, send
 from tests.support.sentinels import Watched
 from tests.support.waiting import eventually
 

@@ -30,7 +30,7 @@ from outbox.cli import app
 from outbox.embedded import ValkeyServer
 from outbox.transport import MemoryTransport
 from pytest_outbox import missing
-from tests.consumer.worker.test_faults import KEY, SITES, TOPIC, Process, QueueSite, Site, both, fields, job
+from tests.support.consumer_harness import KEY, SITES, TOPIC, Process, QueueSite, Site, both, fields, job
 from tests.support.probing import free_port, health
 from tests.support.waiting import eventually, in_time, lasting, stops_within
 

@@ -15,8 +15,8 @@ from consumer.processing.outcomes import Outcome
 from consumer.worker import Worker
 from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, MemoryTransport
-from tests.consumer.processing.test_outcomes import SOON, TOPIC, Database, drain, entry
 from tests.support.waiting import eventually
+from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 
 APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
 #: Read in three rounds (16, 64 and 256, a quarter of what is asked for then), and the rest during the third.

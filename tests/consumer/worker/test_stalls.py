@@ -29,9 +29,9 @@ from outbox.errors import DatabaseUnavailable
 from outbox.postgres import schema as schemas
 from outbox.transport import MemoryTransport
 from outbox.transport.base import Delivery
-from tests.consumer.processing.test_failures import bad, errors, three
-from tests.consumer.processing.test_outcomes import TOPIC, Database, credit, deliveries, entry, rename, wallet
+from tests.support.failing_handlers import bad, errors, three
 from tests.support.waiting import eventually
+from tests.support.wallet import TOPIC, Database, credit, deliveries, entry, rename, wallet
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 

@@ -9,31 +9,13 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import typer
 
-from consumer.cli import app as consumer_app
-from outbox.cli import app as outbox_app
 from outbox.cli import completion
 from outbox.cli.commands import run_app
-
-APPS = {"outbox": outbox_app, "consumer": consumer_app}
-EXAMPLE = re.compile(r"Example: (?:[^:]+: )?((?:outbox|consumer) .+)")
-
-
-def commands() -> Iterator[tuple[str, Any]]:
-    def inner(command: Any, name: str) -> Iterator[tuple[str, Any]]:
-        if not hasattr(command, "commands"):
-            yield name, command
-            return
-        for each, found in command.commands.items():
-            yield from inner(found, f"{name} {each}")
-
-    for name, application in APPS.items():
-        yield from inner(typer.main.get_command(application), name)
+from tests.support.commands import APPS, EXAMPLE, commands
 
 
 @pytest.mark.parametrize(("name", "command"), [pytest.param(*each, id=each[0]) for each in commands()])

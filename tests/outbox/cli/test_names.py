@@ -14,7 +14,7 @@ import pytest
 
 from outbox.cli.commands import run_app
 from outbox.postgres import schema
-from tests.outbox.cli.test_commands import APPS, EXAMPLE, commands
+from tests.support.commands import APPS, EXAMPLE, commands
 
 CARRIER = "x'); SELECT pg_sleep(5)--\"; DROP TABLE accounts; --"
 ODD = "Odd. $-Näme"  # all that a schema's name may have

@@ -23,6 +23,7 @@ from outbox.postgres import schema
 from outbox.postgres.partitions import Partition, Partitions
 from outbox.store import Store
 from tests.support.catalog import existing_partitions
+from tests.support.partitions import age, relay
 from tests.support.relay_harness import TABLES, TOPIC, Bench, drain, ledger
 from tests.support.waiting import eventually
 
@@ -50,23 +51,6 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Actions about partitions that were logged, but that some were made."""
     actions = [getattr(record, "action", "") for record in caplog.records]
     return [action for action in actions if "partition" in action and action != "partitions_made"]
-
-
-def relay(bench: Bench, rounds: int = 2, **options: object) -> None:
-    """A relay whose every look is due, from start to end; what is published counts as old at once."""
-    made = bench.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
-    for _ in range(rounds):
-        made._partitions_due = 0.0
-        drain(made)
-        time.sleep(0.002)
-    made.close()
-
-
-def age(bench: Bench) -> None:
-    bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '30 days'")
-    bench.db.execute(
-        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '30 days'"
-    )
 
 
 def consume(bench: Bench, rounds: int = 2) -> None:

@@ -28,7 +28,7 @@ from outbox.embedded import PostgresServer, postgres_servers
 from outbox.metrics import Metrics
 from outbox.postgres import schema
 from outbox.store import Store
-from tests.outbox.postgres.test_partitions import age, relay
+from tests.support.partitions import age, relay
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, Bench, clerk, drain, ledger
 
 KINDS = ("writer", "relay", "consumer", "operator", "monitor")

@@ -30,13 +30,11 @@ from outbox.telemetry import EventsLost
 from pytest_outbox import missing
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import Bench, drain, ledger, version_order
+from tests.support.restore import BINARIES, drained, once, records
 from tests.support.standby import PRIMARY, base_backup, copied, folder, hold_back, promote
 from tests.support.waiting import eventually
 
 OTHER = "others"  # a topic whose first batch comes when the stand-by is behind
-
-#: Copies of a server need the programs beside it.
-BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
 
 
 @pytest.fixture(params=sorted(BINARIES) or [""])
@@ -96,19 +94,6 @@ class Place:
             now = Store().now(recorded)
             since = now - timedelta(days=1)
             return {str(i) for i in reconcile(ledger, recorded, processed, since=since, now=now).extra}
-
-
-def drained(relay: Relay) -> None:
-    """`drain`, with a relay that has to connect anew first."""
-    eventually(lambda: drain(relay), ignoring=(psycopg.OperationalError,))
-
-
-def records(caplog: pytest.LogCaptureFixture, action: str) -> list[Any]:
-    return [record for record in caplog.records if getattr(record, "action", None) == action]
-
-
-def once(*ids: list[str]) -> Counter[str]:
-    return Counter(dict.fromkeys([event_id for some in ids for event_id in some], 1))
 
 
 @pytest.mark.long

@@ -21,10 +21,10 @@ from outbox.errors import AlreadySealed, StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.store import BEGINNING, Batch, Group, Store, Window, moves
 from pytest_outbox import missing, new_database, started
-from tests.outbox.relay.test_restored import BINARIES, drained, once, records
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.restore import BINARIES, drained, once, records
 from tests.support.standby import PRIMARY, base_backup, promote
 from tests.support.waiting import eventually
 

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.consumer.worker.test_faults import TOPIC, Process, QueueSite, Site, both, site
+from tests.support.consumer_harness import TOPIC, Process, QueueSite, Site, both, site
 from tests.support.probing import asked, free_port, health
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually

@@ -29,8 +29,8 @@ from outbox import Event, Job, jobs, record, record_async
 from outbox.envelope import MAX_HEADERS
 from outbox.errors import TransportError
 from outbox.telemetry import tracing as otel
-from tests.consumer.worker.test_streams import Site
 from tests.support.paths import ROOT
+from tests.support.stream_harness import Site
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"

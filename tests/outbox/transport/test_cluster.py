@@ -23,9 +23,9 @@ from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Delivery, ListTransport, StreamTransport
 from outbox.transport.base import streams_of
-from tests.outbox.transport.test_transport import marker, part
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, Bench, drain, ledger
+from tests.support.transports import marker, part
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long

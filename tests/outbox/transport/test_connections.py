@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import socket
-import subprocess
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,16 +16,16 @@ import redis
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox import doctor
-from outbox.embedded import EmbeddedServerError, ValkeyServer, redis_servers
+from outbox.embedded import ValkeyServer, redis_servers
 from outbox.envelope import Run, uuid7, wire
 from outbox.errors import TransportUnavailable
 from outbox.postgres import schema as schemas
 from outbox.transport import Marker, Part, Router, Settled, StreamTransport
 from outbox.transport.redis.acl import users
-from pytest_outbox import missing
 from tests.support.cluster import Cluster
-from tests.support.probing import free_port
 from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.tls import certificates as certificates
+from tests.support.tls import tls_server as tls_server
 from tests.support.waiting import eventually
 
 
@@ -92,53 +91,6 @@ def test_o_95_sentinels_that_do_not_answer_are_named_without_their_password() ->
 
 
 # --- TLS -------------------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two authorities, ``ca`` and ``other``; ``server`` (127.0.0.1) and ``client``, signed by the first."""
-    folder = tmp_path_factory.mktemp("tls")
-
-    def openssl(*arguments: str) -> None:
-        subprocess.run(["openssl", *arguments], cwd=folder, check=True, capture_output=True)
-
-    try:
-        for authority in ("ca", "other"):
-            openssl("req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
-                    "-subj", f"/CN={authority}", "-keyout", f"{authority}.key", "-out", f"{authority}.crt")  # fmt: skip
-        (folder / "names").write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
-        for name in ("server", "client"):
-            openssl("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-                    "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.csr")  # fmt: skip
-            openssl("x509", "-req", "-in", f"{name}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial",
-                    "-days", "2", "-extfile", "names", "-out", f"{name}.crt")  # fmt: skip
-    except FileNotFoundError:
-        missing("no openssl here")
-    return folder
-
-
-def with_tls(certificate: Path, key: Path, authority: Path) -> tuple[ValkeyServer, int]:
-    """A server that asks for client certificates, and its port."""
-    for program in redis_servers().values():
-        port = free_port()
-        settings = {"tls-port": str(port), "tls-cert-file": str(certificate), "tls-key-file": str(key),
-                    "tls-ca-cert-file": str(authority), "tls-auth-clients": "yes"}  # fmt: skip
-        with suppress(EmbeddedServerError):
-            return ValkeyServer(program=program, settings=settings).start(), port
-    return missing("no server here is built with TLS (apt-get install redis-server)")
-
-
-@pytest.fixture
-def tls_server(certificates: Path) -> Iterator[Callable[..., str]]:
-    """Starts a server that asks for client certificates; returns its address without options."""
-    with ExitStack() as stack:
-
-        def start() -> str:
-            server, port = with_tls(*(certificates / name for name in ("server.crt", "server.key", "ca.crt")))
-            stack.callback(server.close)
-            return f"rediss://127.0.0.1:{port}/0"
-
-        yield start
 
 
 def test_tls(database_url: str, tls_server: Callable[[], str], certificates: Path) -> None:

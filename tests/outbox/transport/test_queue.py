@@ -28,9 +28,9 @@ from outbox.transport import Delivery, ListTransport, Marker, MemoryTransport, P
 from outbox.transport.base import Transport
 from outbox.transport.redis.acl import users
 from outbox.transport.redis.servers import Server as OneServer
-from tests.outbox.transport.test_transport import CLIENTS, SERVERS, Queue, label, made, marker
 from tests.support.cluster import Cluster
 from tests.support.proxy import Proxy, port_of, through
+from tests.support.transports import CLIENTS, SERVERS, Queue, label, made, marker
 from tests.support.waiting import eventually, in_time
 
 GROUP, MAIL = "mailer", "queue/mail"

@@ -20,9 +20,9 @@ from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
-from tests.outbox.transport.test_connections import with_tls
 from tests.support.relay_harness import ROOT, Bench, drain
 from tests.support.snippets import shown
+from tests.support.tls import with_tls
 
 PAGE = (ROOT / "docs/operations/tls.md").read_text()
 

@@ -18,10 +18,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record_async
-from tests.consumer.processing.test_outcomes import TABLES, TOPIC, wallet
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import Bench
 from tests.support.waiting import eventually
+from tests.support.wallet import TABLES, TOPIC, wallet
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -17,6 +16,7 @@ from outbox.envelope import MAX_VERSION, decode, wire
 from outbox.postgres.schema import connect
 from outbox.store import BEGINNING, TOPIC, Store, Window
 from outbox.transport import Marker, MemoryTransport, Part
+from tests.support.time_zones import process_time_zone as process_time_zone
 
 KOLKATA = timezone(timedelta(hours=5, minutes=30))
 
@@ -81,16 +81,6 @@ def test_o_68_numbers_are_exact(database_url: str) -> None:
 def test_o_69_bytes_are_equal(database_url: str) -> None:
     (got,) = delivered(database_url, [event(bytes(range(256)), content_type="application/octet-stream")])
     assert (got.payload, got.content_type) == (bytes(range(256)), "application/octet-stream")
-
-
-@pytest.fixture(params=["Asia/Kolkata", "America/New_York"])
-def process_time_zone(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The time zone of this process meanwhile."""
-    with monkeypatch.context() as patch:
-        patch.setenv("TZ", request.param)
-        time.tzset()
-        yield request.param
-    time.tzset()
 
 
 @pytest.mark.parametrize("time_zone", ["Asia/Kolkata", "America/New_York"])

@@ -6,8 +6,7 @@ import asyncio
 import json
 import logging
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -16,8 +15,8 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from psycopg import sql
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.pool import NullPool
 
 from outbox import Event, InvalidEvent, NoTransaction, SchemaError, Writer, record, record_async
@@ -26,9 +25,7 @@ from outbox.postgres import schema
 from outbox.store import Store
 from outbox.tables import metadata, outbox_table
 from tests.support.bouncer import Bouncer
-
-SYNC = ["session", "scoped_session", "connection", "psycopg"]
-ASYNC = ["async_session", "async_scoped_session", "async_connection", "async_psycopg"]
+from tests.support.drivers import ASYNC, SYNC, Doing, dialect, opened, opened_async
 
 
 class Base(DeclarativeBase):
@@ -61,90 +58,6 @@ def url(_module_url: str) -> str:
 
 def event(n: int = 1, **fields: Any) -> Event:
     return Event(**{"topic": "payments", "type": "credited", "key": "A", "payload": {"n": n}, **fields})
-
-
-def dialect(url: str) -> str:
-    return url.replace("postgresql://", "postgresql+psycopg://")
-
-
-@contextmanager
-def opened(kind: str, url: str, **options: Any) -> Iterator[Any]:
-    """What `record` takes, in a transaction that is rolled back unless the test commits it."""
-    if kind == "psycopg":
-        with psycopg.connect(url, **options) as connection:
-            yield connection
-            connection.rollback()
-        return
-    engine = sa.create_engine(dialect(url), poolclass=NullPool, **options)
-    if kind == "connection":
-        with engine.connect() as connection:
-            yield connection
-    elif kind == "session":
-        with Session(engine) as session:
-            yield session
-    else:
-        scoped = scoped_session(sessionmaker(engine))
-        yield scoped
-        scoped.remove()
-
-
-@asynccontextmanager
-async def opened_async(kind: str, url: str, **options: Any) -> AsyncIterator[Any]:
-    if kind == "async_psycopg":
-        async with await psycopg.AsyncConnection.connect(url, **options) as connection:
-            yield connection
-            await connection.rollback()
-        return
-    engine = create_async_engine(dialect(url), poolclass=NullPool, **options)
-    if kind == "async_connection":
-        async with engine.connect() as connection:
-            yield connection
-    elif kind == "async_session":
-        async with AsyncSession(engine) as session:
-            yield session
-    else:
-        scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
-        yield scoped
-        await scoped.remove()
-    await engine.dispose()
-
-
-class Doing:
-    """One way to write for every kind: `do` awaits what is awaitable and passes on the rest."""
-
-    def __init__(self, kind: str, handle: Any) -> None:
-        self.kind, self.handle, self.is_async = kind, handle, kind.startswith("async")
-
-    async def execute(self, statement: str) -> Any:
-        text: Any = statement if "psycopg" in self.kind else sa.text(statement)
-        return await self._settled(self.handle.execute(text))
-
-    async def record(self, *events: Event, writer: Writer | None = None) -> None:
-        chosen = writer or Writer()
-        if self.is_async:
-            await chosen.record_async(self.handle, *events)
-        else:
-            chosen.record(self.handle, *events)
-
-    async def commit(self) -> None:
-        await self._settled(self.handle.commit())
-
-    async def rollback(self) -> None:
-        await self._settled(self.handle.rollback())
-
-    @asynccontextmanager
-    async def savepoint(self) -> AsyncIterator[None]:
-        nested = self.handle.transaction() if "psycopg" in self.kind else self.handle.begin_nested()
-        if self.is_async:
-            async with nested:
-                yield
-        else:
-            with nested:
-                yield
-
-    @staticmethod
-    async def _settled(value: Any) -> Any:
-        return await value if hasattr(value, "__await__") else value
 
 
 def on_every_kind(scenario: Callable[..., Any]) -> Any:

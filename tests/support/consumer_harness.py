@@ -1,0 +1,307 @@
+"""Test support: consumer harness."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+import redis
+
+from outbox import Event, Job, record
+from outbox.embedded import ValkeyServer
+from outbox.envelope import uuid7
+from outbox.transport import ListTransport
+from tests.support.forkserver import Child
+from tests.support.paths import ROOT
+from tests.support.waiting import eventually
+
+TOPIC, KEY = "accounts", "{accounts}"
+TABLES = """
+    CREATE TABLE public.effects (event_id uuid, amount numeric(20,2));
+    CREATE TABLE public.accounts (id text PRIMARY KEY, balance numeric(20,2) NOT NULL);
+    INSERT INTO public.accounts VALUES ('A', 0)
+"""
+HANDLERS = """
+import os, signal, time
+from pathlib import Path
+from consumer import Consumer
+
+wallet = Consumer("ledger", topics=["accounts"])
+if barrier := os.environ.get("BARRIER"):
+    Path(barrier, str(os.getpid())).touch()
+    while len(os.listdir(barrier)) < 8:
+        time.sleep(0.002)
+
+@wallet.on("credited", raw=True)
+def credit(event, connection):
+    with open(os.environ["STARTS"], "a") as starts:
+        starts.write(f"{event.id}\\n")
+    if pace := os.environ.get("PACE"):
+        time.sleep(float(pace))
+    until = time.monotonic() + float(os.environ.get("SPIN", "0"))
+    while time.monotonic() < until:
+        pass
+    if str(event.id) == os.environ.get("DEADLY"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    gate = os.environ.get("GATE")
+    while gate and not Path(gate).exists():
+        time.sleep(0.01)
+    connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
+    connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")
+    connection.execute("SELECT pg_sleep(%s)", (os.environ.get("SLEEP", "0"),))
+"""
+
+
+def credit() -> Event:
+    return Event(topic=TOPIC, type="credited", payload={"amount": "1.00"}, key="A")
+
+
+def fields(number: int) -> dict[bytes, bytes]:
+    return {b"id": str(uuid7()).encode(), b"type": b"credited", b"subject": b"A", b"data": b"{}"}
+
+
+class Process(Child):
+    """Knows whether the test has ended it, or waited for its end.
+
+    Attributes:
+        may_end: it has.
+    """
+
+    may_end = False
+
+    def send_signal(self, sig: int) -> None:  # kill and terminate come by here
+        self.may_end = self.may_end or sig not in (signal.SIGSTOP, signal.SIGCONT)
+        super().send_signal(sig)
+
+    def wait(self, timeout: float | None = None) -> int:
+        self.may_end = True
+        return super().wait(timeout)
+
+
+class Site:
+    """A database and a server of the test's own, and processes that work on them.
+
+    Attributes:
+        tracebacks: how many they may show, for handlers that fail.
+    """
+
+    tracebacks = 0
+
+    def __init__(self, database_url: str, redis_url: str, folder: Path, stack: ExitStack) -> None:
+        self.database_url, self.redis_url, self.folder = database_url, redis_url, folder
+        self.redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
+        self.starts = folder / "starts"
+        self.starts.touch()
+        self.hand_out(HANDLERS)
+        with self.connect() as connection:
+            connection.execute(TABLES)
+        self._stack = stack
+        self._processes: list[Process] = []
+
+    def hand_out(self, handlers: str) -> None:
+        """Have the processes that start from now on run these."""
+        (self.folder / "shop.py").write_text(handlers)
+
+    def connect(self) -> psycopg.Connection[Any]:
+        return psycopg.connect(self.database_url, autocommit=True)
+
+    def run(self, *command: str, before: Sequence[str] = (), **environment: str) -> Process:
+        """A process; killed at the end if it still runs. Its output is in `output`. `before`: a command that runs it."""
+        clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
+        settings = {
+            "DATABASE_URL": self.database_url, "REDIS_URL": self.redis_url, "STARTS": str(self.starts),
+            "PYTHONPATH": f"{ROOT}:{self.folder}", "CONSUMER_CLAIM_SECONDS": "0.5", "CONSUMER_CHECK_SECONDS": "0.2",
+            "CONSUMER_BLOCK_SECONDS": "0.2", "CONSUMER_BACKOFF_MAX_SECONDS": "0.3", "OUTBOX_BACKOFF_MAX_SECONDS": "0.3",
+            "OUTBOX_CHECK_SECONDS": "0.2",
+        }  # fmt: skip
+        with (self.folder / "output").open("ab") as sink:
+            process = Process(
+                [*before, sys.executable, "-m", *command],
+                env=clean | settings | environment,
+                cwd=self.folder,
+                stdout=sink,
+                stderr=sink,
+            )
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+        self._processes.append(process)
+        return process
+
+    def consumer(self, **environment: str) -> Process:
+        return self.run("consumer", "run", "shop:wallet", **environment)
+
+    def ready(self, number: int, timeout_seconds: float = 30) -> None:
+        """Wait until so many consumers have said that they have started."""
+        eventually(lambda: self.output().count("consumer ledger started") >= number, timeout_seconds)
+
+    def blocked(self) -> int:
+        """How many consumers wait in Redis for something to do."""
+        return int(self.redis.info("clients")["blocked_clients"])
+
+    def add(self, number: int) -> None:
+        with self.redis.pipeline(transaction=False) as pipeline:
+            for n in range(number):
+                pipeline.xadd(KEY, fields(n))
+            pipeline.execute()
+
+    def record(self, number: int) -> set[str]:
+        """Record so many events in one transaction; returns their ids."""
+        events = [credit() for _ in range(number)]
+        with psycopg.connect(self.database_url) as connection:
+            record(connection, *events)
+        return {str(event.id) for event in events}
+
+    def state(self) -> tuple[int, int, int, int]:
+        """Effects, different events among them, ledger rows, balance."""
+        with self.connect() as connection:
+            row = connection.execute(
+                "SELECT (SELECT count(*) FROM public.effects), (SELECT count(DISTINCT event_id) FROM public.effects), "
+                "(SELECT count(*) FROM public.processed_messages), (SELECT balance FROM public.accounts)"
+            ).fetchone()
+        assert row is not None
+        return row[0], row[1], row[2], int(row[3])
+
+    def pending(self) -> int:
+        try:
+            return int(self.redis.xpending(KEY, "ledger")["pending"])
+        except redis.ResponseError:
+            return -1
+
+    def owners(self) -> Counter[bytes]:
+        """How much is pending at each consumer."""
+        return Counter(entry["consumer"] for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000))
+
+    def unread(self) -> int:
+        """Entries that the group has not read."""
+        (group,) = self.redis.xinfo_groups(KEY)
+        return len(self.redis.xrange(KEY, min=b"(" + group["last-delivered-id"]))
+
+    def at_first(self, most: int) -> int:
+        """Of so many, how many a consumer takes that knows nothing yet."""
+        return most
+
+    def leave(self, number: int) -> None:
+        """Add so many that a process has taken that has been dead for a minute."""
+        self.add(number)
+        self.redis.xgroup_create(KEY, "ledger", "0")
+        self.redis.xreadgroup("ledger", "dead", {KEY: ">"}, count=number)
+        self.redis.xclaim(KEY, "ledger", "dead", 0, [i for i, _ in self.redis.xrange(KEY)], idle=60_000, justid=True)
+
+    def delivered(self) -> list[int]:
+        """How often what is pending was delivered."""
+        return [entry["times_delivered"] for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000)]
+
+    def dead(self) -> int:
+        """Dead letters."""
+        with self.connect() as connection:
+            row = connection.execute("SELECT count(*) FROM public.dead_letters").fetchone()
+        assert row is not None
+        return int(row[0])
+
+    def waiting(self) -> int:
+        """What waits for another try."""
+        with self.connect() as connection:
+            row = connection.execute("SELECT count(*) FROM public.message_failures").fetchone()
+        assert row is not None
+        return int(row[0])
+
+    def settled(self, number: int, timeout_seconds: float = 20) -> None:
+        """Wait until so many events are applied, each once, and nothing is pending or dead."""
+        eventually(lambda: self.state()[1] >= number, timeout_seconds, self.output()[-2000:])
+        eventually(lambda: self.pending() == 0)
+        assert self.state() == (number,) * 4
+        assert self.dead() == 0
+
+    def all_is_well(self) -> None:
+        """What every case asks for: no process has ended that the test did not end, and none has shown a traceback
+        that the test knows nothing of."""
+        ended = [(process.args, process.poll()) for process in self._processes if not process.may_end]
+        assert not [found for found in ended if found[1] is not None], (ended, self.output()[-2000:])
+        assert self.output().count("Traceback") <= self.tracebacks, self.output()[-5000:]
+
+    def output(self) -> str:
+        found = self.folder / "output"
+        return found.read_text() if found.exists() else ""
+
+
+class QueueSite(Site):
+    """The same with jobs: what is pending is what runs, what is unread is ready or delayed."""
+
+    base = "{queue/accounts}"
+
+    def __init__(self, database_url: str, redis_url: str, folder: Path, stack: ExitStack) -> None:
+        super().__init__(database_url, redis_url, folder, stack)
+        self.lists = ListTransport(self.redis)
+
+    def hand_out(self, handlers: str) -> None:
+        """Handlers of events, made those of jobs."""
+        text = re.sub(r"@wallet\.on(_batch)?\(", "@wallet.job(", handlers.replace("topics=", "queues="))
+        (self.folder / "shop.py").write_text(text)
+
+    def add(self, number: int) -> None:
+        self.lists.enqueue([job() for _ in range(number)])
+
+    def record(self, number: int) -> set[str]:
+        jobs = [job() for _ in range(number)]
+        with psycopg.connect(self.database_url) as connection:
+            record(connection, *jobs)
+        return {str(each.id) for each in jobs}
+
+    def pending(self) -> int:
+        return int(self.redis.hlen(f"{self.base}:processing"))
+
+    def owners(self) -> Counter[bytes]:
+        return Counter(self.redis.hvals(f"{self.base}:processing"))
+
+    def unread(self) -> int:
+        ready = sum(self.redis.llen(f"{self.base}:ready:{name}") for name in ("high", "normal", "low"))
+        return int(ready + self.redis.zcard(f"{self.base}:delayed"))
+
+    def blocked(self) -> int:
+        return len(self.redis.pubsub_channels("*:wake"))
+
+    def at_first(self, most: int) -> int:
+        return 1
+
+    def leave(self, number: int) -> None:
+        self.add(number)
+        self.lists.open("ledger", ["queue/accounts"])
+        taken = self.lists.read("ledger", "dead", ["queue/accounts"], number, 0)
+        for delivery in taken:  # they were claimed for a minute
+            self.redis.zincrby(f"{self.base}:claims", -60_000, delivery.receipt.partition(":")[0])
+
+    def delivered(self) -> list[int]:
+        found = [*self.lists.jobs("accounts", "running", 1000), *self.lists.jobs("accounts", "ready", 1000)]
+        return [each.count for each in found]
+
+    def statuses(self) -> Counter[str]:
+        (queue,) = self.lists.queues()
+        return Counter({status: number for status, number in queue.counts.items() if number})
+
+
+def job(**fields: Any) -> Job:
+    return Job(queue="accounts", type="credited", payload={"amount": "1.00"}, key="A", **fields)
+
+
+#: Where a case is about events and about jobs.
+SITES = {"stream": Site, "queue": QueueSite}
+both = pytest.mark.parametrize("site", SITES, indirect=True)
+
+
+@pytest.fixture
+def site(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[Site]:
+    with ExitStack() as stack:
+        found = SITES[getattr(request, "param", "stream")](database_url, own_valkey().url, tmp_path, stack)
+        yield found
+        found.all_is_well()

@@ -1,0 +1,32 @@
+"""Test support: failing handlers."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import pytest
+
+from consumer import Consumer
+from consumer.processing.outcomes import Outcome
+from outbox.transport.base import Delivery
+from tests.support.wallet import deliveries, entry, wallet
+
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+
+
+def bad(handler: Any, **options: Any) -> Consumer:
+    """A consumer whose events of type ``bad`` meet this handler; others are credits."""
+    consumer = wallet()
+    consumer.on("bad", **options)(handler)
+    return consumer
+
+
+def three(kind: str = "bad") -> list[Delivery]:
+    """Three events, the middle one of this type; handlers run in this order."""
+    return deliveries(entry(subject="A"), entry(kind, subject="B"), entry(subject="C"))
+
+
+def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Actions of our errors."""
+    return [r.action for r in caplog.records if r.levelno >= logging.ERROR and not r.name.startswith("sqlalchemy")]  # type: ignore[attr-defined]

@@ -1,0 +1,31 @@
+"""Test support: restore."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox.embedded import postgres_servers
+from outbox.relay import Relay
+from tests.support.relay_harness import drain
+from tests.support.waiting import eventually
+
+#: Copies of a server need the programs beside it.
+BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
+
+
+def drained(relay: Relay) -> None:
+    """`drain`, with a relay that has to connect anew first."""
+    eventually(lambda: drain(relay), ignoring=(psycopg.OperationalError,))
+
+
+def records(caplog: pytest.LogCaptureFixture, action: str) -> list[Any]:
+    return [record for record in caplog.records if getattr(record, "action", None) == action]
+
+
+def once(*ids: list[str]) -> Counter[str]:
+    return Counter(dict.fromkeys([event_id for some in ids for event_id in some], 1))

@@ -1,0 +1,66 @@
+"""Test support: stream harness."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import psycopg
+import redis
+
+from consumer import Consumer
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import Event, record
+from outbox.relay import Relay
+from outbox.settings import RelaySettings
+from tests.support.wallet import TABLES, TOPIC
+
+
+def event(kind: str, payload: Any, **fields: Any) -> Event:
+    return Event(topic=TOPIC, type=kind, payload=payload, **fields)
+
+
+class Site:
+    """One database, one prefix on a server; relays and workers of it, and a look past them."""
+
+    def __init__(self, database_url: str, redis_url: str, prefix: str, stack: ExitStack) -> None:
+        self.addresses = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
+        self.redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
+        self.sql = stack.enter_context(psycopg.connect(database_url, autocommit=True))
+        self.sql.execute(TABLES)
+        self._stack = stack
+
+    def relay(self, **options: Any) -> Relay:
+        made = Relay(RelaySettings(**self.addresses, **options))
+        self._stack.callback(made.close)
+        return made
+
+    def worker(self, consumer: Consumer, **options: Any) -> Worker:
+        parts = {name: options.pop(name) for name in ("observer", "transport") if name in options}
+        short = {"claim_seconds": 0.05, "check_seconds": 0.02, "block_seconds": 0.02}
+        made = Worker(consumer, ConsumerSettings(**self.addresses, **(short | options)), **parts)
+        self._stack.callback(made.close)
+        return made
+
+    def key(self, stream: str = TOPIC) -> str:
+        return f"{self.addresses['key_prefix']}{{{stream}}}"
+
+    def add(self, *entries: dict[bytes, bytes], stream: str = TOPIC) -> list[bytes]:
+        return [self.redis.xadd(self.key(stream), fields) for fields in entries]
+
+    def pending(self, group: str = "ledger", stream: str = TOPIC) -> int:
+        return int(self.redis.xpending(self.key(stream), group)["pending"])
+
+    def record(self, *events: Event) -> None:
+        for event in events:  # each in its own transaction
+            with psycopg.connect(self.addresses["database_url"]) as connection:
+                record(connection, event)
+
+    def count(self, query: str) -> Any:
+        row = self.sql.execute(query).fetchone()
+        return row[0] if row and len(row) == 1 else row
+
+    @property
+    def effects(self) -> int:
+        return int(self.count("SELECT count(*) FROM public.effects"))

@@ -1,0 +1,197 @@
+"""Test support: transports."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Any
+
+import redis
+
+from outbox.embedded import redis_servers
+from outbox.envelope import Run, uuid7
+from outbox.transport import (
+    Delivery,
+    ListTransport,
+    Marker,
+    Part,
+    StreamTransport,
+    Wait,
+)
+from tests.support.cluster import Cluster
+
+GROUP = "wallet"
+SERVERS = sorted(redis_servers())
+#: Protocol, and whether the client decodes replies. Each value of both stands in the first two; the crosswise ones take long.
+CLIENTS = [(2, False), (3, True), (2, True), (3, False)]
+
+
+class Server:
+    """The same for a StreamTransport, past the transport, on a client of its own."""
+
+    keeps_foreign_types = True
+    is_queue = False
+
+    def __init__(self, url: str, protocol: int, decode: bool) -> None:
+        self._url, self._protocol, self._decode = url, protocol, decode
+        self.prefix = f"t{secrets.token_hex(4)}:"
+        self.raw: Any = redis.Redis.from_url(url, protocol=2)
+        self._clients: list[redis.Redis] = []
+        self.transport = self.another()
+
+    def client(self) -> redis.Redis:
+        made = redis.Redis.from_url(
+            self._url, protocol=self._protocol, decode_responses=self._decode, socket_timeout=30
+        )
+        self._clients.append(made)
+        return made
+
+    def another(self, wait: Wait | None = None) -> Any:
+        return StreamTransport(self.client(), self.prefix, wait)
+
+    def key(self, stream: str) -> str:
+        return f"{self.prefix}{{{stream}}}"
+
+    def add(self, stream: str, fields: dict[bytes, bytes]) -> str:
+        return str(self.raw.xadd(self.key(stream), fields).decode())
+
+    def delete(self, stream: str, receipt: str) -> None:
+        self.raw.xdel(self.key(stream), receipt)
+
+    def lose(self, stream: str) -> None:
+        self.raw.delete(self.key(stream), f"{self.key(stream)}:relay")
+
+    def entries(self, stream: str) -> list[dict[bytes, bytes]]:
+        return [fields for _, fields in self.raw.xrange(self.key(stream))]
+
+    def pending(self, stream: str) -> int:
+        return int(self.raw.xpending(self.key(stream), GROUP)["pending"])
+
+    def age(self, deliveries: list[Delivery]) -> None:
+        for delivery in deliveries:
+            self.raw.xclaim(self.key(delivery.stream), GROUP, "one", 0, [delivery.receipt], idle=10**9, justid=True)
+
+    def blocked(self) -> int:
+        return int(self.raw.info("clients")["blocked_clients"])
+
+    def limit_memory(self, most_bytes: int) -> None:
+        self.raw.config_set("maxmemory", most_bytes)
+
+    def close(self) -> None:
+        for key in self.raw.scan_iter(match=f"{self.prefix}*", count=1000):
+            self.raw.unlink(key)
+        for client in (self.raw, *self._clients):
+            client.close()
+
+
+class Nodes(Server):
+    """The same for a cluster; `raw` is redis-py's own client of it."""
+
+    kind: Any = StreamTransport
+
+    def __init__(self, cluster: Cluster, protocol: int) -> None:
+        self._cluster, self._transports = cluster, list[Any]()
+        super().__init__(cluster.nodes[0].url.removesuffix("/0"), protocol, False)
+        self.raw.close()
+        self.raw = cluster.raw(protocol=2)
+
+    def another(self, wait: Wait | None = None) -> Any:
+        made = self.kind.from_url(
+            f"{self._cluster.url}?protocol={self._protocol}", prefix=self.prefix, timeout_seconds=30, wait=wait
+        )
+        self._transports.append(made)
+        return made
+
+    def blocked(self) -> int:
+        return sum(int(client.info("clients")["blocked_clients"]) for client in self._cluster.clients)
+
+    def limit_memory(self, most_bytes: int) -> None:
+        for client in self._cluster.clients:
+            client.config_set("maxmemory", most_bytes)
+
+    def close(self) -> None:
+        for transport in self._transports:
+            transport.close()
+        super().close()
+
+
+class Queue(Server):
+    """The same for a ListTransport."""
+
+    is_queue = True
+
+    def another(self, wait: Wait | None = None) -> Any:
+        return ListTransport(self.client(), self.prefix, wait)
+
+    def add(self, stream: str, fields: dict[bytes, bytes]) -> str:
+        job_id, key = str(uuid7()), self.key(stream)
+        self.raw.hset(f"{key}:job:{job_id}", mapping={":status": "ready", **fields})
+        self.raw.rpush(f"{key}:ready:normal", job_id)
+        self.raw.zadd(f"{key}:batches", {job_id: "inf"})
+        self.raw.hincrby(f"{key}:relay", "added", 1)
+        return job_id
+
+    def delete(self, stream: str, receipt: str) -> None:
+        self.raw.delete(f"{self.key(stream)}:job:{receipt.partition(':')[0]}")
+
+    def lose(self, stream: str) -> None:
+        for key in self.raw.scan_iter(match=f"{self.key(stream)}:*", count=1000):
+            self.raw.delete(key)
+
+    def entries(self, stream: str) -> list[dict[bytes, bytes]]:
+        """Of jobs that are ready."""
+        ids = [job_id.decode() for job_id in self.raw.lrange(f"{self.key(stream)}:ready:normal", 0, -1)]
+        jobs = [self.raw.hgetall(f"{self.key(stream)}:job:{job_id}") for job_id in ids]
+        return [{name: value for name, value in job.items() if name[:1] != b":"} for job in jobs]
+
+    def pending(self, stream: str) -> int:
+        return int(self.raw.hlen(f"{self.key(stream)}:processing"))
+
+    def age(self, deliveries: list[Delivery]) -> None:
+        for delivery in deliveries:
+            self.raw.zadd(f"{self.key(delivery.stream)}:claims", {delivery.receipt.partition(":")[0]: 0})
+
+    def blocked(self) -> int:
+        return sum(len(client.pubsub_channels(f"{self.prefix}*:wake")) for client in self._nodes())
+
+    def _nodes(self) -> list[Any]:
+        return [self.raw]
+
+
+class QueueNodes(Nodes, Queue):
+    """The same for a cluster."""
+
+    kind = ListTransport
+    add, delete, lose, entries, pending, age = (
+        Queue.add, Queue.delete, Queue.lose, Queue.entries, Queue.pending, Queue.age
+    )  # fmt: skip
+    blocked = Queue.blocked
+
+    def _nodes(self) -> list[Any]:
+        return list(self._cluster.clients)
+
+
+def made(details: Any, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]) -> Any:
+    kind, name, protocol, *decode = details
+    if kind.endswith("cluster"):
+        return (QueueNodes if kind == "queue-cluster" else Nodes)(clusters(name), protocol)
+    return (Queue if kind == "queue" else Server)(server_urls(name), protocol, *decode)
+
+
+def marker(seq: int, epoch: int = 1) -> Marker:
+    return Marker(epoch, seq, f"token{seq}")
+
+
+def label(seq: int) -> str:
+    return marker(seq).label
+
+
+def part(seq: int, expected: Marker | None = None, stream: str = "a", events: int = 1, **more: Any) -> Part:
+    names = [f"{seq}.{n}" for n in range(events)]
+    run = Run(["data", "id", "type"], [[name.encode() for name in names], names, ["t"] * events])
+    return Part(stream, expected, more.pop("marker", marker(seq)), [run] if events else [], **more)
+
+
+def names(deliveries: list[Delivery]) -> list[str]:
+    """Their receipts, without the tokens of claims."""
+    return [delivery.receipt.partition(":")[0] for delivery in deliveries]
