@@ -51,7 +51,7 @@ class Stop:
         return self._stopped
 
 
-def database_away(error: BaseException | None) -> bool:
+def is_database_unavailable(error: BaseException | None) -> bool:
     """Return whether a psycopg error, possibly wrapped by SQLAlchemy, means that PostgreSQL is unavailable."""
     error = getattr(error, "orig", None) or error
     if not isinstance(error, psycopg.Error):
@@ -61,7 +61,7 @@ def database_away(error: BaseException | None) -> bool:
     return error.sqlstate.startswith(_AWAY)
 
 
-def until_done(
+def retry_until_done(
     call: Callable[[], T],
     *,
     worth_retrying: Callable[[BaseException], bool],

@@ -30,7 +30,7 @@ from consumer.operations.reconcile import Report
 from consumer.operations.reconcile import reconcile as reconciled
 from consumer.runtime.shutdown import draining
 from consumer.runtime.supervisor import Supervisor
-from consumer.runtime.threads import Crew
+from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.shared_state import notes
@@ -72,7 +72,7 @@ from outbox.settings import RelaySettings, address_from_environment
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
 from outbox.telemetry.logs import LogFormat, configure_logging, print_exception
-from outbox.text.formatting import lasting
+from outbox.text.formatting import format_duration
 
 app = typer.Typer(
     name="consumer",
@@ -170,7 +170,7 @@ def run(
     worker = (
         Worker(consumer, settings, observer=metrics)
         if settings.threads == 1
-        else Crew(consumer, settings, notes(settings.threads), observer=metrics)
+        else WorkerPool(consumer, settings, notes(settings.threads), observer=metrics)
     )
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds), metrics),
@@ -297,7 +297,7 @@ def forget(
         gone, seen = Ledger(name, settings.schema_name).forget_consumer(connection, _GONE_SECONDS)
     if not gone and seen is not None:
         raise SettingsError(
-            f"consumer {name!r} was here {lasting(seen)} ago: it is not gone while it was seen within an hour"
+            f"consumer {name!r} was here {format_duration(seen)} ago: it is not gone while it was seen within an hour"
         )
     if not gone:
         raise SettingsError(f"schema {settings.schema_name!r} remembers nothing for a consumer {name!r}")

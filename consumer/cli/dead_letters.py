@@ -19,7 +19,7 @@ from typing import IO, Annotated, Any
 
 import typer
 
-from consumer.ledger import Aside, Connection, Ledger, Operations, Selection
+from consumer.ledger import Connection, FailedMessage, Ledger, Operations, Selection
 from consumer.operations.dead_letters import Chosen, Progress, choose
 from consumer.operations.dead_letters import discard as discarded
 from consumer.operations.dead_letters import requeue as requeued
@@ -39,7 +39,7 @@ from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.settings import check_schema, database_url_from_environment
-from outbox.text.formatting import lasting, plain
+from outbox.text.formatting import format_duration, plain
 from outbox.transport.base import CONSUMER_NAME
 
 app = typer.Typer(
@@ -282,7 +282,7 @@ def status(name: AnyName = None, as_json: Json = False, schema: Schema = None) -
         line = (
             f"{what:7}  {count:,} ({plain(reason)}), the oldest {'failed first' if what == 'waiting' else 'put aside'} "
         )
-        typer.echo(line + f"{lasting(oldest)} ago" + (f", due for {lasting(due)}" if due else ""))
+        typer.echo(line + f"{format_duration(oldest)} ago" + (f", due for {format_duration(due)}" if due else ""))
     if not found:
         typer.echo(f"nothing waits, and there are no dead letters of consumer {name}")
 
@@ -380,7 +380,7 @@ def _say_unknown(
 def _print(
     connection: Connection,
     operations: Operations,
-    rows: Callable[[Connection, Selection], Iterator[Aside]],
+    rows: Callable[[Connection, Selection], Iterator[FailedMessage]],
     selection: Selection,
     what: str,
     as_json: bool,

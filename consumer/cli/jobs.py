@@ -13,7 +13,7 @@ from consumer.cli.dead_letters import DryRun, Schema, print_list, run_steps
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import Chosen, choose
 from consumer.operations.dead_letters import requeue as requeued
-from consumer.operations.jobs import FINISHED, OPEN, Desk, foreseen, opened, status_of
+from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, foreseen, opened, status_of
 from consumer.operations.jobs import cancel as cancelled
 from consumer.operations.views import ended, job_line, job_record, job_told, summary
 from consumer.settings import ConsumerSettings
@@ -188,7 +188,7 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
 
 
 @contextmanager
-def _opened(schema: str | None) -> Iterator[Desk]:
+def _opened(schema: str | None) -> Iterator[JobAdmin]:
     warn_of_unknown_variables(ConsumerSettings, RelaySettings)
     overrides: dict[str, Any] = {"schema_name": schema} if schema else {}
     settings = ConsumerSettings(**overrides)

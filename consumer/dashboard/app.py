@@ -18,21 +18,21 @@ from werkzeug.exceptions import HTTPException
 
 from consumer.dashboard import jobs, letters, summary
 from consumer.dashboard.guard import protect
-from consumer.dashboard.looks import History, Look
+from consumer.dashboard.looks import CachedQuery, History
 from consumer.dashboard.reach import impatient
 from outbox import doctor, operations
 from outbox.errors import OutboxError, SettingsError
 from outbox.operations import rates as watch
 from outbox.operations.trace import Newest, Trace, newest_events, trace
 from outbox.settings import DashboardSettings
-from outbox.text.formatting import lasting, one_line, plain
+from outbox.text.formatting import format_duration, one_line, plain
 
 
 @dataclass(frozen=True, slots=True)
 class Sources:
     """The data sources of the pages."""
 
-    look: Callable[[watch.Look | None], watch.Look]
+    look: Callable[[watch.StatusSnapshot | None], watch.StatusSnapshot]
     queues: Callable[[], list[operations.QueueStatus]]
     findings: Callable[[], list[doctor.Finding]]
     trace: Callable[[uuid.UUID, bool], Trace]
@@ -70,14 +70,14 @@ def create_app(
     sources = sources or Sources.of(settings, consumer_schema)
     history = history or History()
 
-    def see() -> watch.Look:
+    def see() -> watch.StatusSnapshot:
         found = sources.look(look.last)
         history.add({station.name: station.number for station in summary.stations(found) if station.number is not None})
         return found
 
-    look = Look(see, fresh_seconds=1)
-    queues = Look(sources.queues, fresh_seconds=1)
-    findings = Look(sources.findings, fresh_seconds=60)
+    look = CachedQuery(see, fresh_seconds=1)
+    queues = CachedQuery(sources.queues, fresh_seconds=1)
+    findings = CachedQuery(sources.findings, fresh_seconds=60)
     app.extensions["outbox_look"] = look
     app.jinja_env.trim_blocks = app.jinja_env.lstrip_blocks = True
     app.jinja_env.finalize = _shown
@@ -222,7 +222,7 @@ def _rate(number: float) -> str:
 
 
 def _span(seconds: float | None) -> str:
-    return "-" if seconds is None else lasting(seconds)
+    return "-" if seconds is None else format_duration(seconds)
 
 
 def _when(instant: datetime | str | None) -> str:

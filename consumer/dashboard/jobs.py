@@ -12,7 +12,7 @@ from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.looks import Seen
 from consumer.ledger import Operations
-from consumer.operations.jobs import FINISHED, OPEN, Desk, Job, cancel, foreseen, opened, status_of
+from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, foreseen, opened, status_of
 from consumer.operations.views import ended, fields_shown, pairs_of, summary
 from outbox.errors import SettingsError
 from outbox.operations import QueueStatus
@@ -26,7 +26,7 @@ def pages(settings: DashboardSettings, schema: str, queues: Callable[[], Seen[li
     """Create the blueprint for ``/jobs``."""
     found = Blueprint("jobs", __name__, url_prefix="/jobs")
 
-    def known(desk: Desk, queue: str, id: uuid.UUID) -> tuple[Job, str | None]:
+    def known(desk: JobAdmin, queue: str, id: uuid.UUID) -> tuple[JobDetails, str | None]:
         """Return the job and the consumer whose ledger would record its cancellation."""
         if queue not in desk.owners:
             abort(404)

@@ -38,7 +38,7 @@ class Seen(Generic[T]):
     error: str | None
 
 
-class Look(Generic[T]):
+class CachedQuery(Generic[T]):
     """A cached query that is refreshed in a background thread when a caller finds it stale.
 
     At most one refresh runs at a time.

@@ -9,8 +9,8 @@ from typing import Final, Literal
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Status, StreamStatus
-from outbox.operations.rates import BEHIND_SECONDS, Look, problems, unsealed
-from outbox.text.formatting import lasting
+from outbox.operations.rates import BEHIND_SECONDS, StatusSnapshot, problems, unsealed
+from outbox.text.formatting import format_duration
 from outbox.transport.base import topic_of
 
 
@@ -115,7 +115,7 @@ class Station:
     rate: float | None = None
 
 
-def stations(look: Look) -> list[Station]:
+def stations(look: StatusSnapshot) -> list[Station]:
     """Return the pipeline stages in order."""
     found, status, rates = look.found, look.found.status, look.rates
     new, new_seconds = unsealed(found), oldest(age for _, age in status.unsealed.values())
@@ -134,7 +134,7 @@ def stations(look: Look) -> list[Station]:
     return [
         Station(
             "outbox", new, "error" if status.relays == 0 and new else "ok",
-            f"recorded, the oldest {lasting(new_seconds or 0)} ago" if new else "all taken up",
+            f"recorded, the oldest {format_duration(new_seconds or 0)} ago" if new else "all taken up",
             rates.recorded if rates else None,
         ),
         Station(
@@ -150,7 +150,7 @@ def stations(look: Look) -> list[Station]:
         ),
         Station(
             "consumers", behind, "warning" if (behind_seconds or 0) > BEHIND_SECONDS else "ok",
-            f"to do, the oldest {lasting(behind_seconds or 0)} old" if behind else "all done",
+            f"to do, the oldest {format_duration(behind_seconds or 0)} old" if behind else "all done",
             sum(rates.applied.values()) if rates else None,
         ),
         Station(
@@ -171,7 +171,7 @@ PAGES: Final = {
 }
 
 
-def troubles(look: Look | None, findings: Iterable[Finding]) -> list[Finding]:
+def troubles(look: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
     """Merge current problems with the doctor's findings, errors first."""
     found = problems(look.found) if look else []
     known = {finding.code for finding in found}

@@ -70,7 +70,7 @@ class Entity:
         return not self.type
 
 
-class Claim(enum.Enum):
+class ClaimResult(enum.Enum):
     """The result of `Ledger.claim_one`."""
 
     DUPLICATE = b"0"
@@ -82,7 +82,7 @@ _NO_LEASE = uuid.UUID(int=0)
 
 
 @dataclass(slots=True)
-class Waiting(Delivery):
+class LeasedRetry(Delivery):
     """An event leased from ``message_failures``. It is no longer pending in Redis.
 
     Attributes:
@@ -109,13 +109,13 @@ class Waiting(Delivery):
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class ScheduledRetry:
     """An event to schedule for retry or to park.
 
     Attributes:
         delivery: The original delivery.
         event: The decoded event; None for a requeued entry that is still undecodable.
-        reason: See `Waiting`.
+        reason: See `LeasedRetry`.
         seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
         attempts, tries, starts: The new counter values.
         error_class, error: The handler's exception.
@@ -172,7 +172,7 @@ def size(delivery: Delivery) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Keeper:
+class RetentionHolder:
     """The consumer and topic that require the longest ledger retention.
 
     Attributes:
@@ -460,7 +460,7 @@ class Ledger:
     def claim_one(
         self, event_id: uuid.UUID, entity: Entity | None, version: int, patience_seconds: float
     ) -> tuple[str, list[str]]:
-        """Return a statement, with ``$n`` placeholders, and its values: `claim` for one event, yielding a `Claim`.
+        """Return a statement, with ``$n`` placeholders, and its values: `claim` for one event, yielding a `ClaimResult`.
 
         With an entity, it also locks the version row and advances it if `version` is in order.
         """
@@ -545,7 +545,7 @@ class Ledger:
                     _milliseconds(patience_seconds), self.consumer, delivery.stream, _place(delivery),
                     event and event.id, topic_of(delivery.stream), event and event.type, event and event.key,
                     event and event.version, letter.reason, letter.error_class, letter.error, letter.parts(),
-                    letter.attempts, delivery.first_failed_at if isinstance(delivery, Waiting) else None, letter.cut,
+                    letter.attempts, delivery.first_failed_at if isinstance(delivery, LeasedRetry) else None, letter.cut,
                 ),
             )  # fmt: skip
 
@@ -553,7 +553,7 @@ class Ledger:
 
     def lease(
         self, connection: Connection, seconds: float, limit: int, suspects: bool = True
-    ) -> tuple[list[Waiting], float | None]:
+    ) -> tuple[list[LeasedRetry], float | None]:
         """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
         Skips locked rows. Scans message_failures_due and locks only the selected rows.
@@ -576,16 +576,16 @@ class Ledger:
         row = _execute(connection, self._next_due, (self.consumer,)).fetchone()
         return [], row[0] if row else None
 
-    def leased_by(self, connection: Connection, token: uuid.UUID) -> list[Waiting]:
+    def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
         rows = _execute(connection, self._leased_by, (self.consumer, token), binary=True).fetchall()
         return [self._waiting(row, token) for row in rows]
 
     @staticmethod
-    def _waiting(row: Sequence[Any], token: uuid.UUID) -> Waiting:
+    def _waiting(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
         stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first = row
         fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
-        return Waiting(
+        return LeasedRetry(
             stream,
             receipt,
             fields,
@@ -602,7 +602,7 @@ class Ledger:
         )
 
     def take(
-        self, connection: Connection, waiting: Sequence[Waiting], patience_seconds: float = _PATIENCE_SECONDS
+        self, connection: Connection, waiting: Sequence[LeasedRetry], patience_seconds: float = _PATIENCE_SECONDS
     ) -> set[int]:
         """Lock the rows that still belong to this lease and return their IDs. Uses the primary key."""
         rows = _execute(
@@ -616,7 +616,7 @@ class Ledger:
         """Like `claim`, for events locked by `take`. Return the IDs whose ledger row was waiting or missing."""
         return self._claimed(connection, self._retake, ids, patience_seconds)
 
-    def wait(self, connection: Connection, waits: Sequence[Wait]) -> None:
+    def wait(self, connection: Connection, waits: Sequence[ScheduledRetry]) -> None:
         """Insert or update the message_failures rows of events that this transaction has claimed."""
         for wait in waits:
             delivery, event = wait.delivery, wait.event
@@ -627,16 +627,16 @@ class Ledger:
                 "seconds": wait.seconds, "attempts": wait.attempts, "tries": wait.tries, "starts": wait.starts,
                 "error_class": wait.error_class, "error": wait.error,
             }  # fmt: skip
-            if isinstance(delivery, Waiting):
+            if isinstance(delivery, LeasedRetry):
                 _execute(connection, self._wait_on, values | {"id": delivery.id})
             else:
                 _execute(connection, self._wait, values | {"fields": _parts(delivery)})
 
-    def done_waiting(self, connection: Connection, waiting: Sequence[Waiting]) -> None:
+    def done_waiting(self, connection: Connection, waiting: Sequence[LeasedRetry]) -> None:
         """Delete the locked message_failures rows of finished or dead-lettered events."""
         _execute(connection, self._done_waiting, ([row.id for row in waiting],))
 
-    def release(self, connection: Connection, waiting: Sequence[Waiting]) -> None:
+    def release(self, connection: Connection, waiting: Sequence[LeasedRetry]) -> None:
         """Release leased events that were not started. Locks only their rows, and skips locked ones."""
         for lease, some in groupby(waiting, key=lambda row: row.lease):
             _execute(connection, self._release, ([row.id for row in some], lease))
@@ -914,10 +914,10 @@ class Ledger:
 
     # --- diagnostics --- --
 
-    def keeper(self, connection: Connection, margin_seconds: int) -> Keeper | None:
+    def keeper(self, connection: Connection, margin_seconds: int) -> RetentionHolder | None:
         """Return the consumer that determines `needed_since`, or None if none is registered."""
         row = _execute(connection, self._keeper, {"margin": margin_seconds}, binary=True).fetchone()
-        return Keeper(*row[:-1]) if row else None
+        return RetentionHolder(*row[:-1]) if row else None
 
     def seconds_ahead(self, connection: Connection) -> float:
         """Return the seconds of contiguous partition coverage from now; 0 if the present is not covered."""
@@ -1016,7 +1016,7 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Aside:
+class FailedMessage:
     """A dead letter or waiting event.
 
     Attributes:
@@ -1125,31 +1125,35 @@ class Operations:
         query = self._sql("SELECT DISTINCT consumer FROM {consumer_retention} ORDER BY consumer")
         return [consumer for (consumer,) in connection.execute(query)]
 
-    def letters(self, connection: Connection, selection: Selection) -> Iterator[Aside]:
+    def letters(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Stream dead letters by number. Requires a transaction. Scans dead_letters_pkey or sorts index matches."""
         for row in self._stream(connection, self._select_letters(""), *self._where_letters(selection), 1000):
-            yield Aside(*row)
+            yield FailedMessage(*row)
 
-    def letters_whole(self, connection: Connection, selection: Selection) -> Iterator[tuple[Aside, list[bytes]]]:
+    def letters_whole(
+        self, connection: Connection, selection: Selection
+    ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `letters`, with alternating raw field names and values. Uses small fetches, as rows may be large."""
         for *row, fields in self._stream(
             connection, self._select_letters(", fields"), *self._where_letters(selection), 10
         ):
-            yield Aside(*row), fields
+            yield FailedMessage(*row), fields
 
-    def waiting(self, connection: Connection, selection: Selection) -> Iterator[Aside]:
+    def waiting(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Like `letters`, for waiting events."""
         where, parameters = self._chosen(selection, "topic", "last_failed_at")
         select = self._sql("SELECT {columns} FROM {message_failures}", columns=sql.SQL(self._WAITING))
         for row in self._stream(connection, select, where, parameters, 1000):
-            yield Aside(*row)
+            yield FailedMessage(*row)
 
-    def waiting_whole(self, connection: Connection, selection: Selection) -> Iterator[tuple[Aside, list[bytes]]]:
+    def waiting_whole(
+        self, connection: Connection, selection: Selection
+    ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `letters_whole`, for waiting events."""
         where, parameters = self._chosen(selection, "topic", "last_failed_at")
         select = self._sql("SELECT {columns}, fields FROM {message_failures}", columns=sql.SQL(self._WAITING))
         for *row, fields in self._stream(connection, select, where, parameters, 10):
-            yield Aside(*row), fields
+            yield FailedMessage(*row), fields
 
     def _select_letters(self, more: LiteralString) -> sql.Composed:
         columns = sql.SQL(self._LETTER).format(topic=sql.SQL(self._TOPIC))

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection, Keeper, Ledger, Operations
+from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, UPKEEP
 from consumer.settings import ConsumerSettings
 from consumer.worker import MARGIN_SECONDS  # one rule, and the worker refuses to start by it
@@ -36,7 +36,7 @@ from outbox.errors import StreamUnusable
 from outbox.postgres import schema as schemas
 from outbox.postgres.roles import both
 from outbox.store import DatabaseFacts, reading
-from outbox.text.formatting import lasting
+from outbox.text.formatting import format_duration
 from outbox.transport import Router
 from outbox.transport.base import StreamInfo, side_stream, streams_of
 
@@ -78,7 +78,7 @@ def _settings(facts: DatabaseFacts, settings: ConsumerSettings) -> Iterator[Find
     limit = facts.idle_limit_seconds
     if 0 < limit < settings.claim_seconds:
         yield warning(
-            "idle-limit", f"PostgreSQL ends a session after {lasting(limit)} without a statement in a transaction: a handler "
+            "idle-limit", f"PostgreSQL ends a session after {format_duration(limit)} without a statement in a transaction: a handler "
             "that is busy with something else for so long is rolled back and runs again",
             "Keep slow work out of handlers (record a job instead), or raise idle_in_transaction_session_timeout for "
             "this role.",
@@ -113,11 +113,11 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     yield from partitions(present, ledger.schema, "processed_messages")
     if ahead < settings.ledger_partition_days * 86_400:
         yield warning(
-            "ledger-partitions", f"partitions of the ledger reach {lasting(max(ahead, 0))} ahead",
+            "ledger-partitions", f"partitions of the ledger reach {format_duration(max(ahead, 0))} ahead",
             "Start the consumer, which makes them every minute; if one runs, see its log and partition-rights.",
         )  # fmt: skip
     else:
-        yield ok("ledger-partitions", f"partitions of the ledger reach {lasting(ahead)} ahead")
+        yield ok("ledger-partitions", f"partitions of the ledger reach {format_duration(ahead)} ahead")
     if keeper is None:
         yield ok("ledger-keeps", "the ledger forgets nothing yet: no consumer has said what it needs")
     else:
@@ -142,12 +142,12 @@ def _put_aside(ledger: Ledger, sums: Sequence[tuple[str, str, int, float, float 
     )
     if due >= _OVERDUE_SECONDS:
         yield warning(
-            "waiting-events", f"{what}, one has been due for {lasting(due)}, and nobody has come to it",
+            "waiting-events", f"{what}, one has been due for {format_duration(due)}, and nobody has come to it",
             "Start the consumer, or more processes of it.",
         )  # fmt: skip
     elif counts["waiting"] >= _MANY_WAITING or oldest >= _LONG_WAITING_SECONDS:
         yield warning(
-            "waiting-events", f"{what}, the oldest has failed first {lasting(oldest)} ago",
+            "waiting-events", f"{what}, the oldest has failed first {format_duration(oldest)} ago",
             f"See what they fail with: consumer waiting {ledger.consumer}{schema}.",
         )  # fmt: skip
     else:
@@ -175,17 +175,17 @@ def _paused(ledger: Ledger, settings: ConsumerSettings, lately: int) -> Finding:
     return ok("paused", "not so many dead letters of late that the consumer pauses")
 
 
-def _keeps(keeper: Keeper, schema: str) -> Finding:
-    what = f"the ledger remembers what was processed in the last {lasting(keeper.seconds)}"
+def _keeps(keeper: RetentionHolder, schema: str) -> Finding:
+    what = f"the ledger remembers what was processed in the last {format_duration(keeper.seconds)}"
     if keeper.seconds < keeper.retention_seconds + 1:
         return ok("ledger-keeps", what)
     what += (
-        f", longer than for the {lasting(keeper.retention_seconds)} that consumer {keeper.consumer} is set to: the outbox of "
+        f", longer than for the {format_duration(keeper.retention_seconds)} that consumer {keeper.consumer} is set to: the outbox of "
         f"topic {keeper.topic} still has older events and may publish them again"
     )
     if keeper.unseen_seconds >= MARGIN_SECONDS:
         return warning(
-            "ledger-keeps", f"{what}, or did when the consumer was last seen, {lasting(keeper.unseen_seconds)} ago",
+            "ledger-keeps", f"{what}, or did when the consumer was last seen, {format_duration(keeper.unseen_seconds)} ago",
             f"Start it. If it is gone for good: outbox drop-group {keeper.consumer}, then consumer forget {keeper.consumer}"
             f"{'' if schema == 'public' else f' --schema {schema}'}. If only the topic is read no longer, this ends by itself.",
         )  # fmt: skip
@@ -240,9 +240,9 @@ def _relay(there: Router, consumer: Consumer, settings: ConsumerSettings) -> Ite
 def _retention(topic: str, theirs: StreamInfo, days: int) -> Finding:
     """Check that ledger retention covers the period in which an event can be redelivered."""
     needed = theirs.remember_seconds or 0
-    stays = "a time not known yet" if theirs.stays_seconds is None else lasting(theirs.stays_seconds)
+    stays = "a time not known yet" if theirs.stays_seconds is None else format_duration(theirs.stays_seconds)
     what = (
-        f"the outbox keeps events of topic {topic} for {lasting(theirs.keep_seconds or 0)} (OUTBOX_RETENTION_SECONDS), they stay "
+        f"the outbox keeps events of topic {topic} for {format_duration(theirs.keep_seconds or 0)} (OUTBOX_RETENTION_SECONDS), they stay "
         f"in the stream for {stays} (OUTBOX_STREAM_KEEP_SECONDS), the ledger remembers for {days} days "
         "(CONSUMER_LEDGER_RETENTION_DAYS)"
     )

@@ -21,7 +21,7 @@ from typing import Literal, Protocol
 
 import psycopg
 
-from consumer.ledger import Aside, Connection, Operations, Selection, queues_read
+from consumer.ledger import Connection, FailedMessage, Operations, Selection, queues_read
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
@@ -96,8 +96,8 @@ def cancel(
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
-    """A job's state in Redis and PostgreSQL. Falsy if `Desk.all_known` found nothing for the ID.
+class JobDetails:
+    """A job's state in Redis and PostgreSQL. Falsy if `JobAdmin.all_known` found nothing for the ID.
 
     Attributes:
         queue: Its queue, according to Redis or the consumer tables.
@@ -110,14 +110,14 @@ class Job:
     queue: str | None
     state: JobState | None
     outcomes: dict[str, str]
-    waiting: list[tuple[str, Aside, list[bytes]]]
-    dead: list[tuple[str, Aside, list[bytes]]]
+    waiting: list[tuple[str, FailedMessage, list[bytes]]]
+    dead: list[tuple[str, FailedMessage, list[bytes]]]
 
     def __bool__(self) -> bool:
         return bool(self.state or self.outcomes or self.waiting or self.dead)
 
 
-class Desk:
+class JobAdmin:
     """Looks up queues and jobs for operators.
 
     Attributes:
@@ -155,7 +155,7 @@ class Desk:
             raise SettingsError(f"PostgreSQL knows no {what} {name!r}, and Redis does not answer: {self.away}")
         raise SettingsError(f"there is no {what} {name!r}{hint}{_near(queue_of(name), names)}; see: outbox queues")
 
-    def jobs(self, queue: str, status: str) -> Iterator[JobState | tuple[str, str, Aside]]:
+    def jobs(self, queue: str, status: str) -> Iterator[JobState | tuple[str, str, FailedMessage]]:
         """Yield the jobs with a status. Jobs from PostgreSQL are (status, consumer, row) tuples.
 
         Raises:
@@ -176,7 +176,7 @@ class Desk:
 
     def all_known(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
-    ) -> list[Job]:
+    ) -> list[JobDetails]:
         """Look up each distinct job ID.
 
         Raises:
@@ -200,12 +200,12 @@ class Desk:
                 )
         return list({one.id: one for one in found}.values())
 
-    def _find(self, job_id: uuid.UUID, consumers: Sequence[str], queues: Sequence[str]) -> Job:
+    def _find(self, job_id: uuid.UUID, consumers: Sequence[str], queues: Sequence[str]) -> JobDetails:
         state = next(filter(None, (self._in_redis(queue, job_id) for queue in queues)), None)
         topics = {QUEUE_PREFIX + queue for queue in queues}
         outcomes: dict[str, str] = {}
-        waiting: list[tuple[str, Aside, list[bytes]]] = []
-        dead: list[tuple[str, Aside, list[bytes]]] = []
+        waiting: list[tuple[str, FailedMessage, list[bytes]]] = []
+        dead: list[tuple[str, FailedMessage, list[bytes]]] = []
         for consumer in consumers:
             operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
             with self.connection.transaction():  # one snapshot
@@ -217,7 +217,7 @@ class Desk:
                         if one.topic in topics:
                             into.append((consumer, one, parts))
         topic = next((one.topic for _, one, _ in waiting + dead), None)
-        return Job(job_id, state.queue if state else topic and queue_of(topic), state, outcomes, waiting, dead)
+        return JobDetails(job_id, state.queue if state else topic and queue_of(topic), state, outcomes, waiting, dead)
 
     def _in_redis(self, queue: str, job_id: uuid.UUID) -> JobState | None:
         if self.away is None:
@@ -238,15 +238,15 @@ class Desk:
 
 
 @contextmanager
-def opened(settings: Settings, schema: str) -> Iterator[Desk]:
-    """Yield a `Desk` with its own connections, and close them on exit.
+def opened(settings: Settings, schema: str) -> Iterator[JobAdmin]:
+    """Yield a `JobAdmin` with its own connections, and close them on exit.
 
     Args:
         schema: The schema of the consumer tables.
 
     Raises:
         SchemaError: The tables are missing or at another revision.
-        psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `Desk.away` instead.
+        psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `JobAdmin.away` instead.
     """
     lists = ListTransport.from_url(
         settings.redis_url.get_secret_value(),
@@ -257,7 +257,7 @@ def opened(settings: Settings, schema: str) -> Iterator[Desk]:
         address = settings.database_url.get_secret_value()
         with schemas.connect(address, "consumer jobs", autocommit=True) as connection:
             schemas.check_revision(connection, "consumer", schema)
-            yield Desk(connection, schema, lists)
+            yield JobAdmin(connection, schema, lists)
     finally:
         lists.close()
 
@@ -267,7 +267,7 @@ def _near(name: str, names: Sequence[str]) -> str:
     return f" (near it: {', '.join(near)})" if near else ""
 
 
-def status_of(one: Job) -> str:
+def status_of(one: JobDetails) -> str:
     """Return a job's status. PostgreSQL takes precedence over Redis."""
     if one.waiting or one.dead:
         return "waiting" if one.waiting else "failed"
@@ -277,7 +277,7 @@ def status_of(one: Job) -> str:
     return ended or (one.state.status if one.state else "unknown")
 
 
-def foreseen(one: Job, consumer: str) -> Cancelled:
+def foreseen(one: JobDetails, consumer: str) -> Cancelled:
     outcome = one.outcomes.get(consumer)
     if outcome not in (None, "waiting"):
         return Cancelled(JOB_STATUS.get(outcome, "completed"))

@@ -12,9 +12,9 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
-from consumer.ledger import Aside
+from consumer.ledger import FailedMessage
 from consumer.operations.dead_letters import Kept
-from consumer.operations.jobs import Cancelled, Desk, Job, status_of
+from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.formatting import plain
 from outbox.transport.base import JobState, queue_of
 
@@ -36,7 +36,7 @@ def instant_shown(instant: datetime) -> str:
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-def letter_line(one: Aside) -> str:
+def letter_line(one: FailedMessage) -> str:
     """A dead letter or waiting event in one line."""
     words = [
         f"{one.number:>6}", plain(one.reason), f"{plain(one.topic)} {plain(one.type)}", f"key {plain(one.key)}",
@@ -52,7 +52,7 @@ def letter_line(one: Aside) -> str:
     return "  ".join(words)
 
 
-def record(one: Aside) -> dict[str, Any]:
+def record(one: FailedMessage) -> dict[str, Any]:
     """A dead letter or waiting event for JSON."""
     found = {
         name: value.astimezone(UTC).isoformat()
@@ -94,7 +94,7 @@ def fields_shown(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[di
     return fields
 
 
-def letter_told(name: str, letter: Aside, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
+def letter_told(name: str, letter: FailedMessage, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
     """Yield the lines of a dead letter's detail view."""
     yield f"dead letter {letter.number} of consumer {name}"
     yield f"  event     {letter.event_id or 'could not be read as one'}"
@@ -122,7 +122,7 @@ def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterato
 # --- jobs -------------------------------------------------------------------------------------------------------------
 
 
-def ended(end: Cancelled, one: Job, consumer: str, dry_run: bool) -> str:
+def ended(end: Cancelled, one: JobDetails, consumer: str, dry_run: bool) -> str:
     """Describe the actual or predicted result of a cancellation, for printing after the job ID."""
     if end.status == "running":
         return "is being run just now, and could not be cancelled: see what becomes of it"
@@ -160,8 +160,8 @@ def _words(state: JobState) -> Iterator[str]:
         yield plain(state.error)
 
 
-def job_line(one: JobState | tuple[str, str, Aside]) -> str:
-    """Format an item from `Desk.jobs` as one line."""
+def job_line(one: JobState | tuple[str, str, FailedMessage]) -> str:
+    """Format an item from `JobAdmin.jobs` as one line."""
     if isinstance(one, JobState):
         words = [str(one.id), plain(_wire(one, "type")), f"key {plain(_wire(one, 'subject'))}", *_words(one)]
         return f"{one.status:9}  {'  '.join(words)}"
@@ -186,8 +186,8 @@ def _redis(state: JobState) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def summary(one: JobState | tuple[str, str, Aside]) -> dict[str, Any]:
-    """Return an item from `Desk.jobs` for JSON, without fields or result."""
+def summary(one: JobState | tuple[str, str, FailedMessage]) -> dict[str, Any]:
+    """Return an item from `JobAdmin.jobs` for JSON, without fields or result."""
     if isinstance(one, JobState):
         return _redis(one)
     status, consumer, aside = one
@@ -197,14 +197,14 @@ def summary(one: JobState | tuple[str, str, Aside]) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _pairs(one: Job) -> list[tuple[bytes, bytes]]:
+def _pairs(one: JobDetails) -> list[tuple[bytes, bytes]]:
     """Return the raw fields, preferring PostgreSQL: Redis drops the payload when a job leaves its queue."""
     for _, _, parts in one.waiting + one.dead:
         return list(pairs_of(parts))
     return list(one.state.fields.items()) if one.state else []
 
 
-def job_record(desk: Desk, queue: str, one: Job, payload: bool) -> dict[str, Any]:
+def job_record(desk: JobAdmin, queue: str, one: JobDetails, payload: bool) -> dict[str, Any]:
     """Return a job's details for JSON."""
     known = _redis(one.state) if one.state else None
     if known is not None and one.state is not None and one.state.result is not None:
@@ -220,7 +220,7 @@ def job_record(desk: Desk, queue: str, one: Job, payload: bool) -> dict[str, Any
     }  # fmt: skip
 
 
-def job_told(desk: Desk, queue: str, one: Job, payload: bool) -> Iterator[str]:
+def job_told(desk: JobAdmin, queue: str, one: JobDetails, payload: bool) -> Iterator[str]:
     """Yield the lines of a job's detail view."""
     state = one.state
     yield f"job {one.id} of queue {queue}: {status_of(one)}"

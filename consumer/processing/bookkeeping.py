@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
-from consumer.ledger import Claim, Connection, Entity, Ledger
+from consumer.ledger import ClaimResult, Connection, Entity, Ledger
 from consumer.processing.outcomes import (
     APPLIED,
     DEAD,
@@ -20,8 +20,8 @@ from consumer.processing.outcomes import (
     RETRY,
     STALE,
     Item,
-    Limits,
     Outcome,
+    ProcessingLimits,
     park_or_dead_letter,
     retry_or_dead_letter,
 )
@@ -52,24 +52,24 @@ class LockWait:
 class Bookkeeper:
     """Decides the outcome of each item in a unit and writes it."""
 
-    def __init__(self, consumer: Consumer, ledger: Ledger, limits: Limits, lock_wait: LockWait) -> None:
+    def __init__(self, consumer: Consumer, ledger: Ledger, limits: ProcessingLimits, lock_wait: LockWait) -> None:
         self._consumer, self._ledger, self._limits, self.lock_wait = consumer, ledger, limits, lock_wait
 
-    def write(self, raw: Connection, unit: Unit, claim: Claim | None) -> dict[Item, Outcome]:
+    def write(self, raw: Connection, unit: Unit, claim: ClaimResult | None) -> dict[Item, Outcome]:
         """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
 
         Args:
             claim: The result of `Ledger.claim_one`, if it was sent with BEGIN.
         """
-        if claim is Claim.DUPLICATE:
+        if claim is ClaimResult.DUPLICATE:
             return {unit[0]: DUPLICATE}
-        if claim is Claim.READY:
+        if claim is ClaimResult.READY:
             if entity := unit[0].entity:
                 self._wake_successors(raw, {entity: unit[0].version})
             return {unit[0]: APPLIED}
         owned = self._lock_leases(raw, unit)
         outcomes = dict.fromkeys(owned, DUPLICATE)
-        claimed = unit if claim is Claim.OUT_OF_ORDER else self._claim(raw, owned)
+        claimed = unit if claim is ClaimResult.OUT_OF_ORDER else self._claim(raw, owned)
         outcomes.update((item, self._decide(item)) for item in claimed)
         if unit[0].entity and unit[0].is_runnable and claimed:
             outcomes |= self._advance_versions(raw, claimed)

@@ -12,7 +12,7 @@ import psycopg
 import sqlalchemy
 
 from outbox.errors import DatabaseUnavailable
-from outbox.retry import database_away
+from outbox.retry import is_database_unavailable
 from outbox.text.redaction import redact
 
 DATABASE_ERRORS: Final = (psycopg.Error, sqlalchemy.exc.SQLAlchemyError)
@@ -86,7 +86,7 @@ def is_transient(error: BaseException) -> bool:
         # A migration changed a prepared statement's columns. The SQLSTATE is too broad, and the message is localized.
         return original.diag.source_function == "RevalidateCachedQuery"
     # Without a SQLSTATE, the handler misused the driver or failed to reach some other database.
-    return state not in ("", _QUERY_LIMIT) and database_away(original)
+    return state not in ("", _QUERY_LIMIT) and is_database_unavailable(original)
 
 
 def may_be_caused_by_settings(error: BaseException) -> bool:

@@ -52,7 +52,7 @@ def _async_class(classes: tuple[type, ...]) -> type:
     return type("AsyncHandlerSession", most_derived(AsyncHandlerSession, *classes), {})
 
 
-class Loop:
+class HandlerLoop:
     """This thread's event loop, created on first use."""
 
     def __init__(self) -> None:

@@ -28,14 +28,14 @@ from outbox.envelope import Envelope, encode_json
 from outbox.errors import HandlerMisuse, SettingsError
 
 if TYPE_CHECKING:
-    from consumer.processing.event_loop import Loop
+    from consumer.processing.event_loop import HandlerLoop
 
 _T = TypeVar("_T")
 _MAX_RESULT_BYTES = 64 << 10
 
 
 class _ThreadResources(threading.local):
-    loop: Loop | None = None
+    loop: HandlerLoop | None = None
     watch: Watch | None = None
 
 
@@ -141,7 +141,7 @@ class Invocation:
 
         session = event_loop.async_session(handler.session.async_classes, self._session)
         call: Any = partial(handler.function, argument, session)
-        loop = _thread.loop = _thread.loop or event_loop.Loop()
+        loop = _thread.loop = _thread.loop or event_loop.HandlerLoop()
         task = loop.task(partial(self._django.run_async, call) if self._django else call)
         return partial(loop.run, task), partial(event_loop.cancel, task)
 

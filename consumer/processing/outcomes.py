@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from consumer.handlers import Consumer, Order, Registered, Retry
-from consumer.ledger import LARGEST_BYTES, DeadLetter, Entity, Wait, Waiting, size
+from consumer.ledger import LARGEST_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
 from consumer.processing.errors import brief, class_name, location, storable
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
@@ -47,7 +47,7 @@ APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class ProcessingLimits:
     """Limits on crashes and parking time; see `consumer.settings.ConsumerSettings`."""
 
     max_deliveries: int = 5
@@ -64,7 +64,7 @@ class Cause(enum.Enum):
     PROCESS = enum.auto()  # Limits.max_deliveries
 
 
-#: Dead-letter reasons of the causes that count against `Limits.max_deliveries`.
+#: Dead-letter reasons of the causes that count against `ProcessingLimits.max_deliveries`.
 CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
 
 
@@ -111,7 +111,7 @@ class Item:
     outcome: Outcome | None = None
     invalid: DeadLetter | None = None
     failure: Failure | None = None
-    wait: Wait | None = None
+    wait: ScheduledRetry | None = None
     dead_letter: DeadLetter | None = None
     result: JobResult = NO_RESULT
     ledger_outcome: str | None = None
@@ -119,10 +119,10 @@ class Item:
     in_doubt: Outcome | None = None
     reruns: int = 0
     reconnected: bool = False
-    waiting: Waiting | None = field(init=False)
+    waiting: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
-        self.waiting = self.delivery if isinstance(self.delivery, Waiting) else None
+        self.waiting = self.delivery if isinstance(self.delivery, LeasedRetry) else None
 
     @property
     def settled(self) -> Settled:
@@ -160,7 +160,7 @@ class Item:
         return (self.event.version or 0) if self.event else 0
 
 
-def decode(delivery: Delivery, consumer: Consumer, limits: Limits) -> Item:
+def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> Item:
     """Decode a delivery and validate it for its handler."""
     item = Item(delivery)
     try:
@@ -168,7 +168,7 @@ def decode(delivery: Delivery, consumer: Consumer, limits: Limits) -> Item:
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
     handler = item.handler = consumer.handler(event.type)
-    crashes = (delivery.starts if isinstance(delivery, Waiting) else delivery.count) - 1
+    crashes = (delivery.starts if isinstance(delivery, LeasedRetry) else delivery.count) - 1
     if crashes >= limits.max_deliveries:
         text = f"process died: it ended each time that this was delivered, {crashes} times (CONSUMER_MAX_DELIVERIES)"
         return _invalid(item, "process_died", text, crashes)
@@ -198,7 +198,7 @@ def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -
     return item
 
 
-def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Limits) -> Outcome:
+def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
     """Apply the retry policy to a failure, and set the row to store on the item."""
     row, counted = item.waiting, failure.cause is Cause.EVENT
     attempts = (row.attempts if row else 0) + counted
@@ -215,7 +215,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Lim
         reason, attempts = CRASH_REASONS[failure.cause], starts
     else:
         delay = retry.pause_seconds(tries)
-        item.wait = Wait(item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text)
+        item.wait = ScheduledRetry(item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text)
         return RETRY
     item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind)
     return DEAD
@@ -228,7 +228,7 @@ def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
     if row and row.expired and row.reason == reason:
         item.dead_letter = DeadLetter(item.delivery, item.event, reason, _EXPIRED[reason], attempts)
         return DEAD
-    item.wait = Wait(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
+    item.wait = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
     return PARKED
 
 

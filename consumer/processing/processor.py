@@ -12,11 +12,11 @@ from typing import Final
 import sqlalchemy
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection, Ledger, Waiting
+from consumer.ledger import Connection, LeasedRetry, Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
-from consumer.processing.outcomes import HELD, Cause, Failure, Item, Limits, Outcome, decode
+from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions, connect, driver_connection
@@ -55,14 +55,14 @@ class Processor:
         engine: sqlalchemy.Engine,
         schema: str = "public",
         patience_seconds: float = 2.0,
-        limits: Limits | None = None,
+        limits: ProcessingLimits | None = None,
         starting: Callable[[Sequence[Item]], None] = lambda _: None,
         *,
         durable_commits: bool | None = None,
     ) -> None:
         self._consumer, self._engine, self._starting = consumer, engine, starting
         self._durable = consumer.has_queues if durable_commits is None else durable_commits
-        self._limits, self._lock_wait = limits or Limits(), LockWait(patience_seconds)
+        self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(patience_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
         self._transactions = Transactions(engine, self._ledger, self._lock_wait, consumer.session_config.engine)
@@ -123,17 +123,17 @@ class Processor:
         """From another thread, before the process exits: roll back the open transaction and begin no other."""
         self._transactions.abort()
 
-    def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[Waiting], float | None]:
+    def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[LeasedRetry], float | None]:
         """Lease events that are due for a retry; see `Ledger.lease`."""
         with self._autocommit() as raw:
             return self._ledger.lease(raw, seconds, limit, suspects)
 
-    def leased(self, token: uuid.UUID) -> list[Waiting]:
+    def leased(self, token: uuid.UUID) -> list[LeasedRetry]:
         """Return the unfinished events of a lease."""
         with self._autocommit() as raw:
             return self._ledger.leased_by(raw, token)
 
-    def release(self, waiting: Sequence[Waiting]) -> None:
+    def release(self, waiting: Sequence[LeasedRetry]) -> None:
         """Release leased events that were not started."""
         with self._autocommit() as raw:
             self._ledger.release(raw, waiting)

@@ -7,10 +7,20 @@ import time
 from collections.abc import Iterable, Sequence
 
 from consumer.handlers import Consumer
-from consumer.ledger import DeadLetter, Wait
+from consumer.ledger import DeadLetter, ScheduledRetry
 from consumer.processing.errors import brief, presentable
-from consumer.processing.outcomes import CRASH_REASONS, DEAD, DUPLICATE, PARKED, RETRY, Cause, Failure, Item, Limits
-from outbox.telemetry.repeats import Kind, Repeats
+from consumer.processing.outcomes import (
+    CRASH_REASONS,
+    DEAD,
+    DUPLICATE,
+    PARKED,
+    RETRY,
+    Cause,
+    Failure,
+    Item,
+    ProcessingLimits,
+)
+from outbox.telemetry.repeats import Kind, RepeatLimiter
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
 
@@ -23,9 +33,9 @@ _MAX_UNKNOWN_TYPES = 1000
 class Reporter:
     """Writes the log records of one consumer, limiting repetition."""
 
-    def __init__(self, consumer: Consumer, limits: Limits) -> None:
+    def __init__(self, consumer: Consumer, limits: ProcessingLimits) -> None:
         self._consumer, self._limits = consumer, limits
-        self._failures, self._dead_letters = Repeats(_INDIVIDUAL_FAILURES), Repeats(float("inf"))
+        self._failures, self._dead_letters = RepeatLimiter(_INDIVIDUAL_FAILURES), RepeatLimiter(float("inf"))
         self._unknown_types: set[str] = set()
         self._held_logged_at = float("-inf")
 
@@ -86,7 +96,7 @@ class Reporter:
         text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; exiting with code {exit_code}"
         _log_event(logging.CRITICAL, "handler_overdue", text, item)
 
-    def _retry(self, item: Item, wait: Wait, failure: Failure) -> None:
+    def _retry(self, item: Item, wait: ScheduledRetry, failure: Failure) -> None:
         event, counted = item.event, "not counted"
         if failure.cause is Cause.EVENT:
             counted = f"attempt {wait.attempts} of {(item.handler or self._consumer).retry.attempts}"

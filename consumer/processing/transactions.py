@@ -20,7 +20,7 @@ from psycopg.pq import PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn, PGresult
 
 from consumer.handlers import Registered
-from consumer.ledger import Claim, Connection, Ledger
+from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.django_orm import Aliases, AliasFinder
 from consumer.processing.engine_settings import EngineSettings, read_engine_settings
@@ -77,7 +77,7 @@ class Transactions:
         """Whether the last commit began the next transaction, and that is still open."""
         return self._begun is not None and self.is_connected
 
-    def begin(self, unit: Unit) -> Claim | None:
+    def begin(self, unit: Unit) -> ClaimResult | None:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         if self._begun and self._begun[0] is not unit:
             self.rollback()
@@ -92,7 +92,7 @@ class Transactions:
             return None  # psycopg sends BEGIN before the first statement
         if isinstance(reply, psycopg.Error):
             raise reply
-        return Claim(reply.get_value(0, 0))
+        return ClaimResult(reply.get_value(0, 0))
 
     def invocation(self, handler: Registered) -> Invocation:
         """Prepare a handler call in the open transaction."""

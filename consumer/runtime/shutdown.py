@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from consumer.runtime.threads import Crew
+from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
 
 _log = logging.getLogger("consumer.drain")
@@ -28,7 +28,7 @@ _LAST_SECONDS = 5.0
 
 
 @contextlib.contextmanager
-def draining(worker: Worker | Crew, seconds: float) -> Iterator[Callable[[], None]]:
+def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[], None]]:
     """Yield a signal-safe stop function. The process exits unless the block finishes within `seconds` of its call."""
     asked: queue.SimpleQueue[None] = queue.SimpleQueue()
     ended, expired = threading.Event(), threading.Event()

@@ -28,12 +28,12 @@ from typing import Final
 from consumer.handlers import Consumer
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.shutdown import draining
-from consumer.runtime.threads import Crew
+from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
-from consumer.worker.shared_state import Note, Will, notes, pulses, wills
+from consumer.worker.shared_state import CrashRecord, WorkerState, notes, pulses, wills
 from outbox.errors import OutboxError
 from outbox.postgres import schema as schemas
-from outbox.telemetry.endpoint import Metrics, serve
+from outbox.telemetry.endpoint import MetricsRenderer, serve
 from outbox.telemetry.health import Health
 from outbox.telemetry.logs import print_error, print_exception
 from outbox.telemetry.tracing import flush
@@ -55,8 +55,8 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 class _Place:
     """A process slot. Its shared memory and crash records pass from each child to its replacement."""
 
-    notes: list[Note]
-    wills: list[Will] = field(default_factory=list)
+    notes: list[WorkerState]
+    wills: list[CrashRecord] = field(default_factory=list)
     pid: int | None = None
     began: float = 0.0
     due: float = 0.0
@@ -79,7 +79,7 @@ class Supervisor:
         consumer: Consumer,
         settings: ConsumerSettings,
         look: Callable[[], int],
-        metrics: Metrics | None = None,
+        metrics: MetricsRenderer | None = None,
     ) -> None:
         self._consumer, self._settings, self._look = consumer, settings, look
         self._places = [_Place(notes(settings.threads)) for _ in range(settings.processes)]
@@ -176,7 +176,7 @@ class Supervisor:
         settings = self._settings
         try:
             observer = self._forwarder.send if self._forwarder else None
-            crew = Crew(self._consumer, settings, place.notes, place.wills, observer=observer)
+            crew = WorkerPool(self._consumer, settings, place.notes, place.wills, observer=observer)
             with draining(crew, settings.drain_seconds) as stop:
                 signal.signal(signal.SIGTERM, lambda _signum, _frame: stop())
                 unblock()

@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from consumer.handlers import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import Note, Will, pulses
+from consumer.worker.shared_state import CrashRecord, WorkerState, pulses
 from outbox.telemetry import Observer
 
 
-class Crew:
+class WorkerPool:
     """Runs one worker per note, with the lifecycle methods of `Worker`.
 
     Only the first worker runs suspected poison messages, so that one's crash is not counted against another.
@@ -37,8 +37,8 @@ class Crew:
         self,
         consumer: Consumer,
         settings: ConsumerSettings,
-        notes: Sequence[Note],
-        wills: Sequence[Will] = (),
+        notes: Sequence[WorkerState],
+        wills: Sequence[CrashRecord] = (),
         *,
         observer: Observer | None = None,
     ) -> None:

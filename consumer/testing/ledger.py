@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from consumer.handlers import Consumer
-from consumer.ledger import DeadLetter, Entity, Wait, Waiting
+from consumer.ledger import DeadLetter, Entity, LeasedRetry, ScheduledRetry
 
 
 class MemoryLedger:
@@ -17,8 +17,8 @@ class MemoryLedger:
     def __init__(self) -> None:
         self.outcomes: dict[uuid.UUID, str] = {}
         self.versions: dict[Entity, int] = {}
-        self.waiting: dict[int, Waiting] = {}
-        self.waits: dict[int, Wait] = {}
+        self.waiting: dict[int, LeasedRetry] = {}
+        self.waits: dict[int, ScheduledRetry] = {}
         self.woken: set[int] = set()
         self._ids = itertools.count(1)
 
@@ -38,7 +38,7 @@ class MemoryLedger:
         self.outcomes |= dict.fromkeys(fresh, "applied")
         return fresh
 
-    def take(self, _: object, waiting: Sequence[Waiting], _patience: float) -> set[int]:
+    def take(self, _: object, waiting: Sequence[LeasedRetry], _patience: float) -> set[int]:
         return {row.id for row in waiting} & self.waiting.keys()
 
     def retake(self, _: object, ids: Iterable[uuid.UUID], _patience: float) -> set[uuid.UUID]:
@@ -63,17 +63,17 @@ class MemoryLedger:
     def mark(self, _: object, ids: Iterable[uuid.UUID], outcome: str) -> None:
         self.outcomes |= dict.fromkeys(ids, outcome)
 
-    def wait(self, _: object, waits: Sequence[Wait]) -> None:
+    def wait(self, _: object, waits: Sequence[ScheduledRetry]) -> None:
         for wait in waits:
             delivery = wait.delivery
-            number = delivery.id if isinstance(delivery, Waiting) else next(self._ids)
+            number = delivery.id if isinstance(delivery, LeasedRetry) else next(self._ids)
             self.waits[number] = wait
-            self.waiting[number] = Waiting(
+            self.waiting[number] = LeasedRetry(
                 delivery.stream, delivery.receipt, delivery.fields, id=number, reason=wait.reason,
                 attempts=wait.attempts, tries=wait.tries, starts=wait.starts,
             )  # fmt: skip
 
-    def done_waiting(self, _: object, rows: Iterable[Waiting]) -> None:
+    def done_waiting(self, _: object, rows: Iterable[LeasedRetry]) -> None:
         for row in rows:
             del self.waiting[row.id], self.waits[row.id]
             self.woken.discard(row.id)

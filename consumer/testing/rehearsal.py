@@ -11,7 +11,7 @@ from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.invocation import check_thread
-from consumer.processing.outcomes import Limits, Outcome
+from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions
@@ -42,8 +42,8 @@ class Rehearsal:
         self._consumer = consumer
         self._ledger = MemoryLedger()
         self._transactions = SessionTransactions(session or (lambda: None), self._ledger)
-        self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), Limits(), LockWait(0))
-        self._reporter = ResultReporter(consumer, Limits())
+        self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
+        self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._receipts = 0
 
     def deliver(
@@ -105,7 +105,7 @@ class Rehearsal:
 
     def _process(self, deliveries: Sequence[Delivery]) -> None:
         check_thread(self._consumer)
-        items = [decode_item(delivery, self._consumer, Limits()) for delivery in deliveries]
+        items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
         transactions = cast(Transactions, self._transactions)
         Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
         self._reporter.add_to_result(items)

@@ -23,18 +23,18 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Consumer
-from consumer.ledger import Ledger, Waiting
+from consumer.ledger import LeasedRetry, Ledger
 from consumer.processing.errors import brief, clear_tracebacks
 from consumer.processing.invocation import close_thread
-from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Limits, Outcome
+from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Outcome, ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.processing.transactions import driver_connection
 from consumer.settings import ConsumerSettings
-from consumer.worker.batch_size import READ_BYTES, Pace, bytes_of
+from consumer.worker.batch_size import READ_BYTES, BatchSizer, bytes_of
 from consumer.worker.claims import Claims, Recovery
-from consumer.worker.crash_recovery import SUSPECT_AFTER, Estate, settle, tell_ended
-from consumer.worker.prefetch import Ahead
-from consumer.worker.shared_state import Note, Will
+from consumer.worker.crash_recovery import SUSPECT_AFTER, RecoveredDeliveries, settle, tell_ended
+from consumer.worker.prefetch import Prefetcher
+from consumer.worker.shared_state import CrashRecord, WorkerState
 from outbox.errors import (
     DatabaseUnavailable,
     GroupLost,
@@ -44,7 +44,7 @@ from outbox.errors import (
     TransportUnavailable,
 )
 from outbox.postgres import schema as schemas
-from outbox.retry import Stop, database_away, until_done
+from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Applied, Claimed, Durations, Observer, Outcomes, Paused, guarded
 from outbox.telemetry.health import reason
 from outbox.text.formatting import one_line
@@ -120,8 +120,8 @@ class Worker:
         transport: Transport | None = None,
         engine: sqlalchemy.Engine | None = None,
         observer: Observer | None = None,
-        note: Note | None = None,
-        wills: Sequence[Will] = (),
+        note: WorkerState | None = None,
+        wills: Sequence[CrashRecord] = (),
         suspects: bool = True,
     ) -> None:
         self._process_id = os.getpid()
@@ -145,9 +145,9 @@ class Worker:
         self._observe, self._observed = guarded(observer), observer is not None
         # A worker that waits for a frozen process must not appear frozen itself.
         patience = min(_PATIENCE_SECONDS, settings.claim_seconds / 4)
-        limits = Limits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds)
+        limits = ProcessingLimits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds)
         self._is_noted = note is not None  # a private note has no readers
-        self._note, self._wills, self._lease_suspects = note or Note.private(), list(wills), suspects
+        self._note, self._wills, self._lease_suspects = note or WorkerState.private(), list(wills), suspects
         self._pulse = self._note.pulse
         self.pulses = {"worker-0": self._pulse}
         self._lease_suspects_due = time.monotonic() + _SUSPECTS_SECONDS
@@ -170,9 +170,9 @@ class Worker:
         ]
         if not consumer.has_queues:
             self._streams += [side_stream(topic, consumer.name) for topic in consumer.topics]
-        self._pace = Pace(settings.batch_size, len(self._streams), careful=bool(wills), jobs=consumer.has_queues)
+        self._pace = BatchSizer(settings.batch_size, len(self._streams), careful=bool(wills), jobs=consumer.has_queues)
         self._is_more = False  # the last read returned the full count
-        self._ahead = Ahead()
+        self._ahead = Prefetcher()
         self._has_applied = False  # since startup
         self._recovery = Recovery(self._transport, consumer.name, self._name, settings.claim_seconds)
         self._claims = Claims(self._transport, consumer.name, self._name, settings.claim_seconds, self._held)
@@ -219,7 +219,7 @@ class Worker:
         self._pulse.begin()
         try:
             while not self._stopping.is_set():
-                counts = until_done(
+                counts = retry_until_done(
                     self.run_once,
                     worth_retrying=_worth_retrying,
                     longest_pause_seconds=self._settings.backoff_max_seconds,
@@ -305,7 +305,7 @@ class Worker:
         try:
             self._claims.hand_back(_of_streams(deliveries))
         finally:
-            if waiting := [delivery for delivery in deliveries if isinstance(delivery, Waiting)]:
+            if waiting := [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]:
                 self._processor.release(waiting)
 
     def _held(self) -> list[Delivery]:
@@ -478,7 +478,7 @@ class Worker:
         # Do not count held deliveries, or they would eventually be treated as poison messages.
         if again := [replace(d, count=d.count - 1) for d in _of_streams(held) if d.count > 1]:
             self._transport.recount(self._consumer.name, self._name, again)
-        if leased := [d for d in held if isinstance(d, Waiting)]:
+        if leased := [d for d in held if isinstance(d, LeasedRetry)]:
             self._processor.release(leased)
             self._lease_due = time.monotonic() + self._settings.check_seconds  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:
@@ -531,7 +531,7 @@ class Worker:
         """
         held = 0
         for will in self._wills:
-            estate = Estate()
+            estate = RecoveredDeliveries()
             try:
                 settle(will, self._processor, self._transport, self._consumer.name, self._name, self._streams, estate)
             finally:
@@ -544,7 +544,10 @@ class Worker:
         self._wills_due = time.monotonic() + (_HELD_SECONDS if held else _AGAIN_SECONDS)
         if not held:
             self._note.settled(len(self._wills))
-            self._wills, self._wills_seen = [Will(will.name) for will in self._wills if not self._wills_seen], True
+            self._wills, self._wills_seen = (
+                [CrashRecord(will.name) for will in self._wills if not self._wills_seen],
+                True,
+            )
 
     def _open(self) -> None:
         """Create missing consumer groups, find the usable streams, and check the lane counts."""
@@ -885,8 +888,8 @@ def _ages(items: Iterable[Item]) -> Iterator[float]:
 
 def _of_streams(deliveries: Iterable[Delivery]) -> list[Delivery]:
     """Return the deliveries pending in Redis, excluding those leased from PostgreSQL."""
-    return [delivery for delivery in deliveries if not isinstance(delivery, Waiting)]
+    return [delivery for delivery in deliveries if not isinstance(delivery, LeasedRetry)]
 
 
 def _worth_retrying(error: BaseException) -> bool:
-    return isinstance(error, TransportError | DatabaseUnavailable) or database_away(error)
+    return isinstance(error, TransportError | DatabaseUnavailable) or is_database_unavailable(error)

@@ -30,7 +30,7 @@ _FIRST_COUNT: Final = 16
 READ_BYTES: Final = 16 << 20
 
 
-class Pace:
+class BatchSizer:
     """Chooses one worker's read and group sizes.
 
     Args:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.processor import Processor
-from consumer.worker.shared_state import Will
+from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import is_queue
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
@@ -32,7 +32,7 @@ _ENDS = (Outcome.APPLIED, Outcome.IGNORED, Outcome.DEAD, Outcome.RETRY, Outcome.
 
 
 @dataclass(slots=True)
-class Estate:
+class RecoveredDeliveries:
     """Deliveries recovered from a crashed worker.
 
     Attributes:
@@ -49,13 +49,13 @@ class Estate:
 
 
 def settle(
-    will: Will,
+    will: CrashRecord,
     processor: Processor,
     transport: Transport,
     group: str,
     name: str,
     streams: Sequence[str],
-    estate: Estate,
+    estate: RecoveredDeliveries,
 ) -> None:
     """Take over a crashed worker's deliveries.
 
@@ -91,7 +91,10 @@ def _name(delivery: Delivery) -> tuple[str, str]:
 
 
 def _take_over(
-    will: Will, left: Sequence[Delivery], inherit: Callable[[Sequence[Delivery]], list[Delivery]], estate: Estate
+    will: CrashRecord,
+    left: Sequence[Delivery],
+    inherit: Callable[[Sequence[Delivery]], list[Delivery]],
+    estate: RecoveredDeliveries,
 ) -> None:
     """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase."""
     innocent, suspects = [], []
@@ -105,7 +108,7 @@ def _take_over(
     estate.suspects += [replace(d, count=d.count + 1) for d in inherit(suspects)]
 
 
-def _settle_leased(will: Will, processor: Processor, transport: Transport, estate: Estate) -> None:
+def _settle_leased(will: CrashRecord, processor: Processor, transport: Transport, estate: RecoveredDeliveries) -> None:
     if will.lease is None:
         return
     innocent = []
@@ -119,7 +122,7 @@ def _settle_leased(will: Will, processor: Processor, transport: Transport, estat
         processor.release(innocent)
 
 
-def _said(processor: Processor, delivery: Delivery, estate: Estate) -> Item | None:
+def _said(processor: Processor, delivery: Delivery, estate: RecoveredDeliveries) -> Item | None:
     """Record a crash against a delivery. Return None if it could not be recorded."""
     item = processor.died(delivery)
     done = item.outcome not in (None, Outcome.HELD)

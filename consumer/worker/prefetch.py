@@ -9,7 +9,7 @@ from contextlib import suppress
 from outbox.transport import Delivery
 
 
-class Ahead:
+class Prefetcher:
     """Runs one read at a time in a short-lived thread. Prefetched deliveries are pending for this process."""
 
     def __init__(self) -> None:

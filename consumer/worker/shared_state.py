@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from consumer.ledger import Waiting
-from outbox.telemetry.health import PULSE_BYTES, Pulse
+from consumer.ledger import LeasedRetry
+from outbox.telemetry.health import PULSE_BYTES, Heartbeat
 from outbox.transport import Delivery
 
 #: Size of a note. Untouched pages use no memory.
@@ -28,7 +28,7 @@ _NOTHING, _DELIVERIES, _ROWS, _MANY = range(4)
 
 
 @dataclass(frozen=True, slots=True)
-class Will:
+class CrashRecord:
     """A worker's crash record.
 
     Attributes:
@@ -48,7 +48,7 @@ class Will:
     explained: bool = False
 
 
-class Note:
+class WorkerState:
     """One worker's current state.
 
     Attributes:
@@ -57,10 +57,10 @@ class Note:
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
-        self.pulse = Pulse(memory[_PULSE : _PULSE + PULSE_BYTES])
+        self.pulse = Heartbeat(memory[_PULSE : _PULSE + PULSE_BYTES])
 
     @classmethod
-    def private(cls) -> Note:
+    def private(cls) -> WorkerState:
         """Create a note in unshared memory."""
         return cls(memoryview(bytearray(_BYTES)))
 
@@ -78,8 +78,8 @@ class Note:
         """Record the deliveries of the next handler call. An empty sequence marks its end."""
         self._memory[_RUNNING] = _NOTHING
         if deliveries:
-            kind = _ROWS if isinstance(deliveries[0], Waiting) else _DELIVERIES
-            lines = (str(d.id) if isinstance(d, Waiting) else f"{d.receipt} {d.stream}" for d in deliveries)
+            kind = _ROWS if isinstance(deliveries[0], LeasedRetry) else _DELIVERIES
+            lines = (str(d.id) if isinstance(d, LeasedRetry) else f"{d.receipt} {d.stream}" for d in deliveries)
             text = "\n".join(lines).encode()
             self._write(_RUNNING, kind, text) if len(text) <= _LONGEST else self._write(_RUNNING, _MANY, b"")
 
@@ -118,7 +118,7 @@ class Note:
     def has_failed(self) -> bool:
         return bool(self._memory[_FATAL])
 
-    def will(self) -> Will | None:
+    def will(self) -> CrashRecord | None:
         """Return the dead worker's crash record, or None if it never started."""
         _, name = self._read(_NAME)
         if not name:
@@ -126,7 +126,7 @@ class Note:
         _, token = self._read(_LEASE)
         kind, text = self._read(_RUNNING)
         lines = text.decode().split("\n") if text else []
-        return Will(
+        return CrashRecord(
             name.decode(),
             uuid.UUID(bytes=token) if token else None,
             frozenset((stream, receipt) for receipt, _, stream in (line.partition(" ") for line in lines))
@@ -158,19 +158,19 @@ class Note:
         return kind, bytes(self._memory[part + 8 : part + 8 + length])
 
 
-def notes(number: int) -> list[Note]:
+def notes(number: int) -> list[WorkerState]:
     """Create notes in memory shared with processes forked later."""
     memory = memoryview(mmap.mmap(-1, number * _BYTES))
-    return [Note(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
+    return [WorkerState(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
 
 
-def wills(some: Sequence[Note]) -> list[Will]:
+def wills(some: Sequence[WorkerState]) -> list[CrashRecord]:
     """Return the crash records of a dead process's workers."""
     left = [will for note in some if (will := note.will())]
     explained = any(will.deliveries or will.rows or will.many for will in left)
     return [replace(will, explained=explained) for will in left]
 
 
-def pulses(some: Sequence[Note]) -> dict[str, Pulse]:
+def pulses(some: Sequence[WorkerState]) -> dict[str, Heartbeat]:
     """Return worker heartbeats by the names that `outbox.telemetry.health` reports."""
     return {f"worker-{number}": note.pulse for number, note in enumerate(some)}

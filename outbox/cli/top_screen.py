@@ -24,9 +24,9 @@ from rich.text import Text
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
-from outbox.operations.rates import PATIENCE_SECONDS, Look, left_for, look, look_twice, problems, unsealed
+from outbox.operations.rates import PATIENCE_SECONDS, StatusSnapshot, left_for, look, look_twice, problems, unsealed
 from outbox.settings import RelaySettings
-from outbox.text.formatting import lasting, one_line, plain
+from outbox.text.formatting import format_duration, one_line, plain
 
 #: Number of snapshots in the rate charts.
 _HISTORY = 40
@@ -40,7 +40,7 @@ class Screen:
 
     def __init__(self, schema: str) -> None:
         self.schema = schema
-        self.looks: list[Look] = []  # never changed in place: another thread reads it
+        self.looks: list[StatusSnapshot] = []  # never changed in place: another thread reads it
         self.error: str | None = None
         self._begun = time.monotonic()
 
@@ -61,14 +61,18 @@ class Screen:
         last = self.looks[-1] if self.looks else None
         silent = time.monotonic() - (last.at if last else self._begun)
         wrong = (
-            [f"all this is {lasting(silent)} old, since the last look failed: {self.error}" if last else self.error]
+            [
+                f"all this is {format_duration(silent)} old, since the last look failed: {self.error}"
+                if last
+                else self.error
+            ]
             if self.error
             else []
         )
         if last is None:
-            return Group(*_warnings(wrong or [f"waiting for the servers for {lasting(silent)}"], height))
+            return Group(*_warnings(wrong or [f"waiting for the servers for {format_duration(silent)}"], height))
         if not wrong and silent > 2 * PATIENCE_SECONDS:
-            wrong = [f"the servers have not answered for {lasting(silent)}"]
+            wrong = [f"the servers have not answered for {format_duration(silent)}"]
         wrong += [f"{each.what}: {each.do}" for each in problems(last.found)]
         head = [self._title(last), *self._rates(width)]
         warnings = _warnings(wrong, max(1, (height - len(head)) // 3))
@@ -78,7 +82,7 @@ class Screen:
         tables: list[RenderableType] = [table for table in (streams, queues) if table]
         return Group(*head, *warnings, *tables)
 
-    def _title(self, last: Look) -> Text:
+    def _title(self, last: StatusSnapshot) -> Text:
         status = last.found.status
         words = [
             f"outbox {self.schema}", time.strftime("%H:%M:%S"), f"relays {'?' if status.relays is None else status.relays}",
@@ -125,7 +129,7 @@ _QUEUE_COLUMNS = {
 }  # fmt: skip
 
 
-def _streams(last: Look, width: int, height: int) -> Table | None:
+def _streams(last: StatusSnapshot, width: int, height: int) -> Table | None:
     """Build a table with one row per group, largest backlog first."""
     streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
@@ -141,7 +145,7 @@ def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
     return group.unacknowledged if left is None or stream.unpublished is None else left + stream.unpublished
 
 
-def _cells(last: Look, stream: StreamStatus, group: GroupStatus | None) -> list[str]:
+def _cells(last: StatusSnapshot, stream: StreamStatus, group: GroupStatus | None) -> list[str]:
     shared = [_number(stream.unpublished), _number(None if last.found.status.redis_error else stream.entries)]
     if group is None:
         return [stream.stream, "no consumer", *["-"] * 6, *shared]
@@ -149,12 +153,12 @@ def _cells(last: Look, stream: StreamStatus, group: GroupStatus | None) -> list[
     behind = _behind(stream, group)
     return [
         stream.stream, group.name, "?" if rate is None else f"{rate:,.0f}", _number(behind),
-        lasting(group.unacknowledged_seconds or 0) if behind else "-", _number(group.pending),
+        format_duration(group.unacknowledged_seconds or 0) if behind else "-", _number(group.pending),
         _number(group.waiting), _number(group.dead), *shared,
     ]  # fmt: skip
 
 
-def _queues(last: Look, width: int, height: int) -> Table | None:
+def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
     """Build a table with one row per queue, most ready jobs first."""
     found, rows = last.found, []
     for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
@@ -166,7 +170,7 @@ def _queues(last: Look, width: int, height: int) -> Table | None:
         ]
         rows.append([
             queue.queue, queue.group or "no consumer", "-" if rate is None else f"{rate:,.0f}", _number(queue.counts["ready"]),
-            "-" if queue.oldest_ready_seconds is None else lasting(queue.oldest_ready_seconds),
+            "-" if queue.oldest_ready_seconds is None else format_duration(queue.oldest_ready_seconds),
             _number(queue.counts["running"]), _number(queue.counts["delayed"]), _number(queue.orphaned), *aside,
         ])  # fmt: skip
     return _table(_QUEUE_COLUMNS, rows, width, height)

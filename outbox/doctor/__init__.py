@@ -38,7 +38,7 @@ from outbox.store import (
     reading,
     unused_slots,
 )
-from outbox.text.formatting import lasting, one_line
+from outbox.text.formatting import format_duration, one_line
 from outbox.transport.base import Marker, ServerFacts, StreamInfo, StreamState, is_queue, streams_of, topic_of
 from outbox.transport.redis.relayed import is_too_old
 from outbox.transport.router import Router
@@ -347,17 +347,19 @@ def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -
     for transaction in idle:
         yield warning(
             "idle-in-transaction",
-            f"{_who(transaction)} has been idle in a transaction for {lasting(transaction.idle_seconds or 0)}: its locks "
+            f"{_who(transaction)} has been idle in a transaction for {format_duration(transaction.idle_seconds or 0)}: its locks "
             "may keep partitions from being made and dropped",
             f"Make it commit; or end it: SELECT pg_terminate_backend({transaction.pid}); set "
             "idle_in_transaction_session_timeout against the next one.",
         )
     if not idle:
-        yield ok("idle-in-transaction", f"no session is idle in a transaction for {lasting(limits.idle_seconds)}")
+        yield ok(
+            "idle-in-transaction", f"no session is idle in a transaction for {format_duration(limits.idle_seconds)}"
+        )
     for gid, owner, seconds in prepared:
         yield warning(
             "prepared-transaction",
-            f"transaction {gid!r} of {owner} was prepared {lasting(seconds)} ago and holds its locks and snapshot",
+            f"transaction {gid!r} of {owner} was prepared {format_duration(seconds)} ago and holds its locks and snapshot",
             "Ask its transaction manager; or COMMIT PREPARED or ROLLBACK PREPARED it.",
         )
     if not prepared:
@@ -375,7 +377,7 @@ def _oldest_snapshot(holders: Sequence[OpenTransaction], limits: Limits) -> Find
     if not holders:
         return ok("oldest-snapshot", "nobody holds a snapshot")
     oldest = holders[0]
-    what = f"the oldest snapshot is {lasting(oldest.seconds)} old, held by {_who(oldest)}"
+    what = f"the oldest snapshot is {format_duration(oldest.seconds)} old, held by {_who(oldest)}"
     if oldest.seconds < limits.transaction_seconds:
         return ok("oldest-snapshot", what)
     return warning(
@@ -483,14 +485,14 @@ def _retention(
     with reading(connection):
         ledgers = [found for found in store.ledgers(connection, consumer_schema) or () if found[1] in topics]
     what = (
-        f"events are kept for {lasting(settings.retention_seconds)} (OUTBOX_RETENTION_SECONDS) and stay in streams for "
-        f"{lasting(stays)} (OUTBOX_STREAM_KEEP_SECONDS): ledgers must remember for {math.ceil(needed / 86_400)} days "
+        f"events are kept for {format_duration(settings.retention_seconds)} (OUTBOX_RETENTION_SECONDS) and stay in streams for "
+        f"{format_duration(stays)} (OUTBOX_STREAM_KEEP_SECONDS): ledgers must remember for {math.ceil(needed / 86_400)} days "
         "(CONSUMER_LEDGER_RETENTION_DAYS)"
     )
     short = [(consumer, seconds) for consumer, _, seconds in ledgers if seconds < needed]
     for consumer, seconds in dict.fromkeys(short):
         yield error(
-            "retention", f"{what}, that of consumer {consumer} does for {lasting(seconds)}: an event that comes again could be "
+            "retention", f"{what}, that of consumer {consumer} does for {format_duration(seconds)}: an event that comes again could be "
             "applied again, and the consumer stops",
             "Let it remember for longer first, or lower the other two. If it is gone for good: outbox drop-group "
             f"{consumer}, then consumer forget {consumer}.",
@@ -558,7 +560,7 @@ def _groups(there: Router, progress: Sequence[GroupProgress], limits: Limits) ->
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(
                 "group-silent", f"group {group.name} has acknowledged nothing of stream {group.stream} for "
-                f"{lasting(group.silent_seconds)}, and {group.events} events wait for it; they are not trimmed",
+                f"{format_duration(group.silent_seconds)}, and {group.events} events wait for it; they are not trimmed",
                 "See that the consumer runs and look into its log; `outbox drop-group` if it is gone for good.",
             )  # fmt: skip
         else:
@@ -831,7 +833,7 @@ def clocks(database: DatabaseFacts | None, servers: Sequence[ServerFacts], limit
     apart = ahead[last] - ahead[first]
     if apart > limits.clock_seconds:
         yield warning(
-            "clocks", f"the clock of {last} is {lasting(apart)} ahead of that of {first}",
+            "clocks", f"the clock of {last} is {format_duration(apart)} ahead of that of {first}",
             "Let all machines keep time by NTP. Events are not lost by it, but ages and margins are wrong.",
         )  # fmt: skip
     elif len(ahead) > 1:

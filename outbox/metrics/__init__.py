@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final, Literal
 
-from outbox.metrics.gauges import Found, Gauges, Series
+from outbox.metrics.gauges import Gauges, GaugeValues, Series
 from outbox.settings import RelaySettings, Settings
 from outbox.telemetry import (
     LIMITS_SECONDS,
@@ -262,7 +262,7 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Yield every metric that has samples."""
-        found = self._gauges.latest() if self._gauges else Found()
+        found = self._gauges.latest() if self._gauges else GaugeValues()
         loops = self.health.loops() if self.health else ()
         progress: Series = {
             "outbox_loop_progress_seconds": {(loop.name,): loop.seconds for loop in loops},
@@ -283,7 +283,7 @@ class Metrics(Collector):
             if family.samples:
                 yield family
 
-    def _forget(self, found: Found) -> None:
+    def _forget(self, found: GaugeValues) -> None:
         """Drop the series of deleted streams and release unused label values."""
         if found.streams is not None:
             late = time.monotonic() - _NEW_SECONDS

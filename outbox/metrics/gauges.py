@@ -37,7 +37,7 @@ Series = dict[str, dict[tuple[str, ...], float]]
 
 
 @dataclass(slots=True)
-class Found:
+class GaugeValues:
     """The result of one collection.
 
     Attributes:
@@ -54,7 +54,7 @@ class _Look:
     began: float
     took: float = 0.0
     up: dict[str, bool] = field(default_factory=lambda: {"postgresql": False, "redis": False})
-    found: Found = field(default_factory=Found)
+    found: GaugeValues = field(default_factory=GaugeValues)
     done: threading.Event = field(default_factory=threading.Event)
 
 
@@ -74,7 +74,7 @@ class Gauges:
         self._before: _Look | None = None
         self._problem = ""
 
-    def latest(self) -> Found:
+    def latest(self) -> GaugeValues:
         """Return the cached result, refreshing it if it is older than five seconds."""
         with self._choosing:
             look, now = self._look, time.monotonic()
@@ -87,7 +87,7 @@ class Gauges:
         if not done and before and before.took > PATIENCE_SECONDS and now < before.began + before.took + _SLOW_SECONDS:
             look = before
         up: Series = {"outbox_server_up": {(server,): float(well) for server, well in look.up.items()}}
-        return Found(look.found.series | up, look.found.streams)
+        return GaugeValues(look.found.series | up, look.found.streams)
 
     def _run(self, look: _Look) -> None:
         problem = ""
@@ -95,14 +95,14 @@ class Gauges:
             # Query Redis first, so that its result is available even if PostgreSQL hangs.
             look.up["redis"], share = operations.redis_memory(self._settings)
             if share is not None:
-                look.found = Found({"outbox_redis_memory_ratio": {(): share}})
+                look.found = GaugeValues({"outbox_redis_memory_ratio": {(): share}})
             if isinstance(self._settings, RelaySettings):
                 seen = operations.overview(self._settings, self._consumer_schema, _DATABASE_SECONDS)
                 look.up["redis"] = seen.status.redis_error is None
                 look.found = _relay(seen)
             else:
                 aside = operations.aside(self._settings, self._consumer_schema, _DATABASE_SECONDS)
-                look.found = Found(_aside(aside))
+                look.found = GaugeValues(_aside(aside))
             look.up["postgresql"] = True
         except (OutboxError, psycopg.Error) as error:
             problem = one_line(error)
@@ -114,7 +114,7 @@ class Gauges:
         self._problem = problem
 
 
-def _relay(seen: operations.Overview) -> Found:
+def _relay(seen: operations.Overview) -> GaugeValues:
     status, series = seen.status, _aside(seen.aside)
 
     def add(name: str, labels: tuple[str, ...], value: float | None) -> None:
@@ -158,10 +158,10 @@ def _relay(seen: operations.Overview) -> Found:
     add("outbox_oldest_transaction_seconds", (), seen.oldest_transaction_seconds)
     add("outbox_redis_memory_ratio", (), status.memory_share)
     add("outbox_relays", (), status.relays)
-    return Found(series, frozenset(stream.stream for stream in status.streams))
+    return GaugeValues(series, frozenset(stream.stream for stream in status.streams))
 
 
-def _aside(aside: operations.Aside) -> Series:
+def _aside(aside: operations.FailureCounts) -> Series:
     """Count dead letters and waiting events by consumer and topic, summing lanes and replay streams."""
     series: Series = {}
     for name, numbers in (("outbox_dead_letters", aside.dead), ("outbox_waiting_events", aside.waiting)):

@@ -209,7 +209,7 @@ def _status(
 
 
 @dataclass(frozen=True, slots=True)
-class Aside:
+class FailureCounts:
     """Counts of dead letters and waiting events in a database.
 
     Attributes:
@@ -222,7 +222,7 @@ class Aside:
     waiting: Mapping[tuple[str, str], int] | None
 
 
-def aside(settings: Settings, consumer_schema: str, seconds: float = _DATABASE_SECONDS) -> Aside:
+def aside(settings: Settings, consumer_schema: str, seconds: float = _DATABASE_SECONDS) -> FailureCounts:
     """Count dead letters and waiting events. Read-only.
 
     Raises:
@@ -235,7 +235,7 @@ def aside(settings: Settings, consumer_schema: str, seconds: float = _DATABASE_S
     ):
         store = Store()
         dead, waiting = _put_aside(store, connection, consumer_schema)
-        return Aside(_readers(store, connection, consumer_schema), dead, waiting)
+        return FailureCounts(_readers(store, connection, consumer_schema), dead, waiting)
 
 
 def _put_aside(store: Store, connection: Connection, schema: str) -> list[Mapping[tuple[str, str], int] | None]:
@@ -271,7 +271,7 @@ class Overview:
 
     status: Status
     queues: list[QueueState] | None
-    aside: Aside
+    aside: FailureCounts
     table_bytes: Mapping[str, int]
     oldest_transaction_seconds: float
     sealed: Mapping[str, int] = field(default_factory=dict)
@@ -295,7 +295,7 @@ def overview(
         found, known = _status(store, connection, transport, consumer_schema, seconds, _MEASURED)
         with schemas.answering(connection, seconds):
             sizes = store.sizes(connection, consumer_schema)
-            put_aside = Aside(_readers(store, connection, consumer_schema), known.dead, known.waiting)
+            put_aside = FailureCounts(_readers(store, connection, consumer_schema), known.dead, known.waiting)
             ages = [open_since.seconds for open_since in open_transactions(connection)]
             ages += [age for _, _, age in prepared_transactions(connection)]
             parts = {(each.stream, since[each.stream], each.batch) for each in found.streams if each.stream in since}

@@ -16,7 +16,7 @@ from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Overview, StreamStatus, overview
 from outbox.settings import RelaySettings
 from outbox.store.moves import NOT_ADOPTED
-from outbox.text.formatting import lasting
+from outbox.text.formatting import format_duration
 
 #: Response timeout after which PostgreSQL is reported as unavailable.
 PATIENCE_SECONDS: Final = 5.0
@@ -40,7 +40,7 @@ class Rates:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class StatusSnapshot:
     """A status snapshot, taken at monotonic time `at`."""
 
     at: float
@@ -48,11 +48,13 @@ class Look:
     rates: Rates | None
 
 
-def look(settings: RelaySettings, consumer_schema: str = "public", before: Look | None = None) -> Look:
+def look(
+    settings: RelaySettings, consumer_schema: str = "public", before: StatusSnapshot | None = None
+) -> StatusSnapshot:
     """Take a status snapshot.
 
     Args:
-        before: An earlier snapshot, used to compute `Look.rates`.
+        before: An earlier snapshot, used to compute `StatusSnapshot.rates`.
 
     Raises:
         SchemaError, psycopg.Error: See `outbox.operations.status`.
@@ -60,10 +62,10 @@ def look(settings: RelaySettings, consumer_schema: str = "public", before: Look 
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
     found = overview(settings, consumer_schema, PATIENCE_SECONDS, since)
     at = time.monotonic()
-    return Look(at, found, _rates(before.found, found, at - before.at) if before else None)
+    return StatusSnapshot(at, found, _rates(before.found, found, at - before.at) if before else None)
 
 
-def look_twice(settings: RelaySettings, consumer_schema: str = "public") -> Look:
+def look_twice(settings: RelaySettings, consumer_schema: str = "public") -> StatusSnapshot:
     """Take a snapshot with rates measured over one second."""
     first = look(settings, consumer_schema)
     time.sleep(1)
@@ -105,7 +107,7 @@ def problems(found: Overview) -> list[Finding]:
     seen = [*_of_the_relay(found), *_of_consumers(found)]
     if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
         seen.append(warning(
-            "oldest-transaction", f"a transaction is open for {lasting(found.oldest_transaction_seconds)}", "See: outbox doctor"
+            "oldest-transaction", f"a transaction is open for {format_duration(found.oldest_transaction_seconds)}", "See: outbox doctor"
         ))  # fmt: skip
     return sorted(seen, key=lambda finding: finding.level != "error")
 
@@ -132,7 +134,9 @@ def _of_the_relay(found: Overview) -> Iterator[Finding]:
     late = [age for _, age in status.unsealed.values()]
     late += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished]
     if late and max(late) > _LATE_SECONDS and status.relays != 0 and not status.redis_error:
-        yield error("backlog-old", f"events wait for the relay for {lasting(max(late))}", "See the log of the relay.")
+        yield error(
+            "backlog-old", f"events wait for the relay for {format_duration(max(late))}", "See the log of the relay."
+        )
 
 
 def _pause(stream: StreamStatus) -> Finding:
@@ -140,7 +144,7 @@ def _pause(stream: StreamStatus) -> Finding:
         "length": "A consumer is behind or gone: start it, or outbox drop-group if it is gone for good.",
         "memory": "Redis is nearly full: see what takes the room, or raise its maxmemory.",
     }
-    what = f"stream {stream.stream} is paused ({stream.paused}) for {lasting(stream.paused_seconds or 0)}"
+    what = f"stream {stream.stream} is paused ({stream.paused}) for {format_duration(stream.paused_seconds or 0)}"
     return error("stream-paused", what, do.get(stream.paused or "", ""))
 
 
@@ -159,7 +163,7 @@ def _of_consumers(found: Overview) -> Iterator[Finding]:
             ):
                 yield warning(
                     "group-behind", f"consumer {group.name} has {group.unacknowledged:,} events of {stream.stream} to do, the oldest "
-                    f"{lasting(group.unacknowledged_seconds or 0)} old", "See that enough of its processes run, and their log.",
+                    f"{format_duration(group.unacknowledged_seconds or 0)} old", "See that enough of its processes run, and their log.",
                 )  # fmt: skip
     dead = Counter[str]()
     for (_, consumer), count in (found.aside.dead or {}).items():

@@ -23,9 +23,9 @@ from itertools import islice
 from outbox.envelope import is_queue, wire
 from outbox.errors import SettingsError, StreamUnusable, TooLarge, TransportError
 from outbox.relay.streams import own_markers
-from outbox.retry import Stop, until_done
+from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
-from outbox.store import KEY, POSITION, TOPIC, Chosen, Connection, Row, Store
+from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
 from outbox.transport import Marker, Part, Transport
 from outbox.transport.base import CONSUMER_NAME, side_stream, stream_of
 
@@ -151,7 +151,7 @@ def check_consumer(name: str) -> None:
         raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
 
 
-def survey(store: Store, connection: Connection, selection: Selection) -> list[Chosen]:
+def survey(store: Store, connection: Connection, selection: Selection) -> list[SelectionSummary]:
     """Summarize the selected events by topic.
 
     Raises:
@@ -258,7 +258,7 @@ class _Publisher:
         return True
 
     def _patiently(self, call: Callable[[], bool]) -> bool | None:
-        return until_done(
+        return retry_until_done(
             call, worth_retrying=_worth_retrying, longest_pause_seconds=self._settings.backoff_max_seconds,
             stopping=self._stopping, failed=lambda _: None, log=_log, who="replay",
         )  # fmt: skip

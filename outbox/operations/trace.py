@@ -21,8 +21,8 @@ from outbox.errors import TransportError
 from outbox.operations import opened
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
-from outbox.store import Connection, LedgerRow, OutboxRow, PutAside, SealedBatch, Store, reading
-from outbox.text.formatting import lasting
+from outbox.store import Connection, FailureRecord, LedgerRow, OutboxRow, SealedBatch, Store, reading
+from outbox.text.formatting import format_duration
 from outbox.transport import Marker, Router
 from outbox.transport.base import JobState, queue_of, stream_of, topic_of
 
@@ -41,7 +41,7 @@ State = Literal["done", "open", "wrong", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class TraceStep:
     """One line of a trace.
 
     Attributes:
@@ -116,8 +116,8 @@ class Trace:
     groups: list[GroupTrace] = field(default_factory=list)
     job: JobState | None = None
     ledger: list[LedgerRow] | None = None
-    dead: list[PutAside] | None = None
-    waiting: list[PutAside] | None = None
+    dead: list[FailureRecord] | None = None
+    waiting: list[FailureRecord] | None = None
     redis_error: str | None = None
 
     @property
@@ -126,7 +126,7 @@ class Trace:
         return bool(self.event or self.job or self.ledger or self.dead or self.waiting)
 
     @property
-    def steps(self) -> list[Step]:
+    def steps(self) -> list[TraceStep]:
         """The steps in order, ending with any pending steps or problems."""
         return [*_recorded(self), *_published(self), *_consumed(self)]
 
@@ -306,17 +306,19 @@ def _by_batches(found: Trace, declared: dict[str, int]) -> list[GroupTrace]:
 # --- trace steps -----------------------------------------------------------------------------------------------------
 
 
-def _recorded(found: Trace) -> Iterator[Step]:
+def _recorded(found: Trace) -> Iterator[TraceStep]:
     event = found.event
     if event is not None:
-        yield Step(event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes")
+        yield TraceStep(
+            event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
+        )
         return
     where = f"schema {found.schema!r}"
     if found.job:
-        yield Step(found.job.added_at, "queue", "added without a transaction: it is in no outbox")
+        yield TraceStep(found.job.added_at, "queue", "added without a transaction: it is in no outbox")
         return
     if not found.searched:
-        yield Step(
+        yield TraceStep(
             None, "outbox", f"not found in the newest part of {where}; there was no time to search the rest", "unknown",
             "search for longer: --seconds",
         )  # fmt: skip
@@ -324,20 +326,20 @@ def _recorded(found: Trace) -> Iterator[Step]:
     made = datetime.fromtimestamp((found.id.int >> 80) / 1000, UTC) if found.id.version == 7 else None
     kept = f"{found.kept_since.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z" if found.kept_since else None
     if found.known or (made and found.kept_since and made < found.kept_since):
-        yield Step(
+        yield TraceStep(
             None, "outbox", f"not in {where} any more: it keeps events since {kept}" if kept else f"not in {where}, which is empty",
             "done" if found.known else "unknown",
         )  # fmt: skip
         return
     older = "" if made and kept else f", or is older than all that is kept (since {kept})" if kept else ""
-    yield Step(
+    yield TraceStep(
         None, "outbox", f"not in {where}", "wrong",
         f"its transaction was rolled back, or has not committed yet{older}; or it was recorded in another schema (--schema) or "
         "database (DATABASE_URL)",
     )  # fmt: skip
 
 
-def _published(found: Trace) -> Iterator[Step]:
+def _published(found: Trace) -> Iterator[TraceStep]:
     event, batch, place = found.event, found.batch, "queue" if found.stream and is_queue(found.stream) else "stream"
     if event is None:
         return
@@ -354,17 +356,21 @@ def _published(found: Trace) -> Iterator[Step]:
                 else "see the relay's log, and `outbox doctor`"
             )
         late = age >= _SOON_SECONDS or found.relays == 0
-        yield Step(
-            None, "relay", f"committed, recorded {lasting(age)} ago, not sealed yet", "wrong" if late else "open", do
+        yield TraceStep(
+            None,
+            "relay",
+            f"committed, recorded {format_duration(age)} ago, not sealed yet",
+            "wrong" if late else "open",
+            do,
         )
         return
     if batch is None:
-        yield Step(None, "relay", "sealed so long ago that its batch is forgotten")
+        yield TraceStep(None, "relay", "sealed so long ago that its batch is forgotten")
         return
-    yield Step(batch.sealed_at, "relay", f"sealed as one of {batch.events:,} events of batch {batch.seq}")
+    yield TraceStep(batch.sealed_at, "relay", f"sealed as one of {batch.events:,} events of batch {batch.seq}")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
-        yield Step(
+        yield TraceStep(
             None,
             place,
             f"{name}: {found.redis_error}",
@@ -374,15 +380,15 @@ def _published(found: Trace) -> Iterator[Step]:
     elif found.published_batch is not None and found.published_batch >= batch.seq:
         if found.entry:
             at = datetime.fromtimestamp(int(found.entry.partition("-")[0]) / 1000, UTC)
-            yield Step(at, place, f"published, entry {found.entry} of {name}")
+            yield TraceStep(at, place, f"published, entry {found.entry} of {name}")
         elif place == "stream":
-            yield Step(None, place, f"published to {name}, which does not hold it any more")
+            yield TraceStep(None, place, f"published to {name}, which does not hold it any more")
     elif all(group.state == "acknowledged" for group in found.groups) and found.groups:
-        yield Step(None, place, f"{name} has lost it, after all groups had acknowledged it")
+        yield TraceStep(None, place, f"{name} has lost it, after all groups had acknowledged it")
     else:
         newest = "nothing" if found.published_batch is None else f"batches up to {found.published_batch}"
         age = (found.now - batch.sealed_at).total_seconds()
-        yield Step(
+        yield TraceStep(
             None, place, f"not published yet: {name} has {newest}",
             "wrong" if found.paused or age >= _SOON_SECONDS else "open",
             f"the relay has paused the {place} ({found.paused}): see `outbox status`" if found.paused
@@ -391,13 +397,13 @@ def _published(found: Trace) -> Iterator[Step]:
         )  # fmt: skip
 
 
-def _consumed(found: Trace) -> Iterator[Step]:
+def _consumed(found: Trace) -> Iterator[TraceStep]:
     yield from _job(found)
     published = (
         found.published_batch is not None and found.batch is not None and found.published_batch >= found.batch.seq
     )
     if published and not found.groups and not found.ledger:
-        yield Step(
+        yield TraceStep(
             None,
             "consumer",
             "no consumer reads it yet",
@@ -407,7 +413,7 @@ def _consumed(found: Trace) -> Iterator[Step]:
     ended = {row.consumer: row for row in found.ledger or ()}
     for row in sorted(ended.values(), key=lambda row: row.processed_at):
         if row.outcome not in ("waiting", "dead"):
-            yield Step(row.processed_at, "consumer", f"{row.outcome} by {row.consumer}")
+            yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {row.consumer}")
     for group in found.groups:
         # A job's own state is more precise than its queue's progress.
         if (group.name not in ended and not found.job) or group.state == "pending":
@@ -416,12 +422,12 @@ def _consumed(found: Trace) -> Iterator[Step]:
         why = {"no_handler": "a handler of its type", "gap": "the versions before it"}.get(aside.reason, "another try")
         error = f": {aside.error}" if aside.error else ""
         due = aside.next_attempt_at and f"next look at {aside.next_attempt_at.astimezone(UTC):%H:%M:%S}Z"
-        yield Step(
+        yield TraceStep(
             aside.last_failed_at, "consumer", f"waits at {aside.consumer} for {why}, {_attempts(aside)}{error}", "open",
             f"{due}; see: consumer waiting {aside.consumer} --id {found.id}",
         )  # fmt: skip
     for aside in found.dead or ():
-        yield Step(
+        yield TraceStep(
             aside.last_failed_at, "consumer",
             f"put aside by {aside.consumer} as dead letter {aside.number} ({aside.reason}), {_attempts(aside)}: {aside.error}",
             "wrong",
@@ -429,36 +435,38 @@ def _consumed(found: Trace) -> Iterator[Step]:
         )  # fmt: skip
 
 
-def _attempts(aside: PutAside) -> str:
+def _attempts(aside: FailureRecord) -> str:
     return "1 attempt" if aside.attempts == 1 else f"{aside.attempts} attempts"
 
 
-def _standing(found: Trace, group: GroupTrace, done: bool) -> Step:
+def _standing(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     """Describe a group that has no ledger row for the event or has not acknowledged it."""
     name = group.name
     if group.state == "pending":
-        what = f"{'not acknowledged yet' if done else 'pending'} by {name}: at {group.by} for {lasting(group.seconds or 0)}, "
-        return Step(
+        what = f"{'not acknowledged yet' if done else 'pending'} by {name}: at {group.by} for {format_duration(group.seconds or 0)}, "
+        return TraceStep(
             None, "consumer", f"{what}delivered {group.count} times" if group.count > 1 else f"{what}delivered once", "open",
             "if that process is gone, another one takes over within CONSUMER_CLAIM_SECONDS",
         )  # fmt: skip
     if group.state == "undelivered":
-        return Step(
+        return TraceStep(
             None, "consumer", f"not read yet by {name}", "open", "is it running, and how far is it? See `outbox status`"
         )
     if group.state == "acknowledged":
         where = "its tables are in another database or schema (CONSUMER_SCHEMA)"
         if found.ledger is not None:
             where = f"its ledger here has no row: {where}, or it has forgotten the event"
-        return Step(
+        return TraceStep(
             None, "consumer", f"acknowledged by {name}: applied, put aside, or to be tried again",
             "done" if found.ledger is None else "unknown",
             f"{where}. There: consumer dead list {name} --id {found.id}",
         )  # fmt: skip
-    return Step(None, "consumer", f"not known to be acknowledged by {name}", "unknown" if found.redis_error else "open")
+    return TraceStep(
+        None, "consumer", f"not known to be acknowledged by {name}", "unknown" if found.redis_error else "open"
+    )
 
 
-def _job(found: Trace) -> Iterator[Step]:
+def _job(found: Trace) -> Iterator[TraceStep]:
     job = found.job
     if job is None:
         return
@@ -470,6 +478,6 @@ def _job(found: Trace) -> Iterator[Step]:
         text += ", waits for a worker"
     if job.status == "delayed" and job.due_at:
         text += f" until {job.due_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
-    yield Step(
+    yield TraceStep(
         job.since, "queue", text, state, "" if state == "done" else f"see: consumer jobs show {job.queue} {found.id}"
     )

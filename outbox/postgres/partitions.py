@@ -16,7 +16,7 @@ from typing import Any, Final, LiteralString, NamedTuple
 import psycopg
 from psycopg import sql
 
-from outbox.retry import database_away
+from outbox.retry import is_database_unavailable
 from outbox.text.formatting import one_line
 
 Connection = psycopg.Connection[Any]
@@ -189,7 +189,7 @@ class Partitions:
             except psycopg.errors.InsufficientPrivilege:
                 raise
             except psycopg.Error as error:
-                if database_away(error):
+                if is_database_unavailable(error):
                     raise
                 failed = True
                 self._say(

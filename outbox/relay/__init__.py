@@ -38,7 +38,7 @@ from outbox.errors import (
 from outbox.postgres import schema as schemas
 from outbox.relay.retention import drop_old
 from outbox.relay.streams import Stream, Streams, own_markers
-from outbox.retry import Stop, database_away, until_done
+from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import (
     BEGINNING,
@@ -66,7 +66,7 @@ from outbox.telemetry import (
     WaitedInVain,
     guarded,
 )
-from outbox.telemetry.health import Pulse, reason
+from outbox.telemetry.health import Heartbeat, reason
 from outbox.text.formatting import one_line
 from outbox.transport import Marker, Part, Router, Transport
 from outbox.transport.base import Wait, stream_of, topic_of
@@ -140,7 +140,7 @@ class Relay:
     def __init__(
         self, settings: RelaySettings, *, transport: Transport | None = None, observer: Observer | None = None
     ) -> None:
-        self._pulse = Pulse()
+        self._pulse = Heartbeat()
         self.pulses = {"relay": self._pulse}
         self._settings = settings
         self._transport: Transport = transport or Router.from_url(
@@ -188,7 +188,7 @@ class Relay:
         self._pulse.begin()
         try:
             while not self._stopping.is_set():
-                counts = until_done(
+                counts = retry_until_done(
                     self.run_once,
                     worth_retrying=_worth_retrying,
                     longest_pause_seconds=self._settings.backoff_max_seconds,
@@ -822,4 +822,4 @@ def _code(error: BaseException) -> str | None:
 def _worth_retrying(error: BaseException) -> bool:
     if isinstance(error, psycopg.errors.IdleInTransactionSessionTimeout):  # process was frozen; rolled back
         return True
-    return database_away(error) or (isinstance(error, OutboxError) and error.retryable)
+    return is_database_unavailable(error) or (isinstance(error, OutboxError) and error.retryable)

@@ -193,7 +193,7 @@ class LedgerRow:
 
 
 @dataclass(frozen=True, slots=True)
-class PutAside:
+class FailureRecord:
     """A dead letter, or an event that is parked or scheduled for retry.
 
     Attributes:
@@ -216,7 +216,7 @@ class PutAside:
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class SelectionSummary:
     """A topic's selected events: their count, range of recording times and last position."""
 
     topic: str
@@ -716,7 +716,7 @@ class Store:
             parameters,
         )
 
-    def chosen(self, connection: Connection, parameters: dict[str, Any]) -> list[Chosen]:
+    def chosen(self, connection: Connection, parameters: dict[str, Any]) -> list[SelectionSummary]:
         """Summarize the rows that match `select`, by topic. Scans the whole outbox above `after`."""
         rows = connection.execute(
             self._sql("""
@@ -725,7 +725,7 @@ class Store:
             """),
             parameters,
         )
-        return [Chosen(*row) for row in rows]
+        return [SelectionSummary(*row) for row in rows]
 
     # --- reconciliation ---
 
@@ -870,7 +870,7 @@ class Store:
         with connection.cursor(binary=True) as cursor:
             return [LedgerRow(*row) for row in cursor.execute(query, (event_id, list(consumers)))]
 
-    def letters_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[PutAside] | None:
+    def letters_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
         """Return an event's dead letters, or None as for `ledger_rows`. Uses dead_letters_event."""
         return self._put_aside(
             connection, schema, "dead_letters",
@@ -879,7 +879,7 @@ class Store:
             (event_id,),
         )  # fmt: skip
 
-    def waiting_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[PutAside] | None:
+    def waiting_of(self, connection: Connection, schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
         """Return an event's retrying and parked rows, or None as for `ledger_rows`.
 
         Scans message_failures, which contains only currently waiting events.
@@ -894,12 +894,12 @@ class Store:
     @staticmethod
     def _put_aside(
         connection: Connection, schema: str, table: str, query: LiteralString, parameters: tuple[Any, ...]
-    ) -> list[PutAside] | None:
+    ) -> list[FailureRecord] | None:
         if not _readable(connection, schema, table):
             return None
         with connection.cursor(binary=True) as cursor:
             rows = cursor.execute(sql.SQL(query).format(sql.Identifier(schema, table)), parameters)
-            return [PutAside(*row) for row in rows]
+            return [FailureRecord(*row) for row in rows]
 
     # --- status ---
 

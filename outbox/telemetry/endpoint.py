@@ -33,7 +33,7 @@ from outbox.telemetry.health import Health
 _log = logging.getLogger("outbox.monitor")
 
 
-class Metrics(Protocol):
+class MetricsRenderer(Protocol):
     """An observer that exports measurements and loop progress (see `outbox.metrics`)."""
 
     health: Health | None
@@ -56,7 +56,7 @@ _NO_METRICS: Final = "no metrics: install them with pip install '/path/to/outbox
 
 
 @contextmanager
-def monitored(settings: Settings, health: Health, metrics: Metrics | None = None) -> Iterator[None]:
+def monitored(settings: Settings, health: Health, metrics: MetricsRenderer | None = None) -> Iterator[None]:
     """Serve on ``http_host`` and ``http_port`` while the block runs. Does nothing if no port is set."""
     if settings.http_port is None:
         yield
@@ -74,14 +74,14 @@ def monitored(settings: Settings, health: Health, metrics: Metrics | None = None
         ending.set()
 
 
-def serve(host: str, port: int, health: Health, metrics: Metrics | None, ending: threading.Event) -> None:
+def serve(host: str, port: int, health: Health, metrics: MetricsRenderer | None, ending: threading.Event) -> None:
     """Serve until `ending` is set, retrying indefinitely if the port cannot be bound."""
     if metrics:
         metrics.health = health
     told = ""
     while not ending.is_set():
         try:
-            server = Server(host, port, health, metrics)
+            server = EndpointServer(host, port, health, metrics)
         except OSError as error:
             problem = f"{error.strerror or error}"
             if problem != told:
@@ -101,7 +101,7 @@ def serve(host: str, port: int, health: Health, metrics: Metrics | None, ending:
 
 #: Errors from accept() when the socket was closed or its descriptor reused.
 _NOT_OURS: Final = (errno.EBADF, errno.ENOTSOCK, errno.EINVAL, errno.EOPNOTSUPP)
-_listening: Final = weakref.WeakSet["Server"]()
+_listening: Final = weakref.WeakSet["EndpointServer"]()
 
 
 def _disown() -> None:
@@ -113,7 +113,7 @@ def _disown() -> None:
 os.register_at_fork(after_in_child=_disown)
 
 
-class Server(ThreadingTCPServer):
+class EndpointServer(ThreadingTCPServer):
     """Listens on construction. Port 0 selects a free port.
 
     Attributes:
@@ -128,7 +128,7 @@ class Server(ThreadingTCPServer):
     block_on_close = False
     request_queue_size = 128
 
-    def __init__(self, host: str, port: int, health: Health, metrics: Metrics | None) -> None:
+    def __init__(self, host: str, port: int, health: Health, metrics: MetricsRenderer | None) -> None:
         try:
             family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         except UnicodeError:
@@ -192,7 +192,7 @@ class _Beginning:
 class _Answer(BaseHTTPRequestHandler):
     """Handles one request. Uses HTTP/1.0, so the connection closes afterwards."""
 
-    server: Server
+    server: EndpointServer
     timeout = _CLIENT_SECONDS
     server_version, sys_version = "outbox", ""
 

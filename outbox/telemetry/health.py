@@ -44,7 +44,7 @@ class Loop:
     why: str
 
 
-class Pulse:
+class Heartbeat:
     """The heartbeat of one loop.
 
     Args:
@@ -128,7 +128,7 @@ class Health:
         standstill_seconds: Time without a heartbeat after which a loop is stalled.
     """
 
-    def __init__(self, pulses: Mapping[str, Pulse], standstill_seconds: float) -> None:
+    def __init__(self, pulses: Mapping[str, Heartbeat], standstill_seconds: float) -> None:
         self._pulses, self._standstill_seconds = pulses, standstill_seconds
 
     def loops(self) -> list[Loop]:

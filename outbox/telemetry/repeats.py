@@ -28,7 +28,7 @@ class _Run:
     last: str = ""
 
 
-class Repeats:
+class RepeatLimiter:
     """Counts occurrences by kind, resetting after an idle minute.
 
     Args:

@@ -334,7 +334,7 @@ class GroupState:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class DeliveryState:
     """A group's delivery state for one entry.
 
     Attributes:

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.poison import Load, turn
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import schema
-from tests.support.waiting import lasting
+from tests.support.waiting import fault_seconds
 
 #: `python -m benchmarks poison` has the figure. This is what even a busy machine shows, and none where a process is long in coming.
 SHARE = 0.3
@@ -24,7 +24,7 @@ def test_o_62_a_load_with_poison_in_it(
     applied once, each bad one put aside once, and the good ones hardly wait for it."""
     postgres, valkey = own_postgres().url, own_valkey().url
     schema.upgrade(postgres, "consumer")
-    events, share = int(lasting(6000, 20_000)), 0.0
+    events, share = int(fault_seconds(6000, 20_000)), 0.0
     for _ in range(TRIES):
         without, with_poison = Load(events, False), Load(events, True, raw=True, kills_seconds=1.0)
         plain, _ = turn(postgres, valkey, without)

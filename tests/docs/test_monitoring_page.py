@@ -17,10 +17,10 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.cli import app
 from outbox.cli import top_screen as top
-from outbox.operations import Aside, GroupStatus, Overview, Status, StreamStatus
-from outbox.operations.rates import Look, Rates
+from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.transport.base import QueueState
-from tests.support.relay_harness import Bench, drain
+from tests.support.relay_harness import RelayHarness, drain
 from tests.support.snippets import shown
 
 PAGE = "docs/operations/monitoring.md"
@@ -48,14 +48,14 @@ def test_top(monkeypatch: pytest.MonkeyPatch) -> None:
     )  # fmt: skip
     counts = {"ready": 2, "running": 1, "delayed": 0}
     queue = QueueState("mail", counts, orphaned=0, oldest_ready_seconds=0.1, next_due=None, group="mailer")
-    aside = Aside(readers=[], dead={("customers", "wallet"): 4}, waiting={})
+    aside = FailureCounts(readers=[], dead={("customers", "wallet"): 4}, waiting={})
     found = Overview(status, [queue], aside, table_bytes={}, oldest_transaction_seconds=0)
     applied = {("customers", "wallet"): 1179.0, ("payments", "wallet"): 1179.0, ("queue/mail", "mailer"): 186.0}
     screen = top.Screen("public")
     at = time.monotonic()
     for recorded in (158, 155, 120, 160, 190, 230, 191, 160, 162, 195, 190, 231, 196, 228, 230, 286):
         published = 0 if len(screen.looks) > 8 else recorded  # the relay is gone
-        screen.looks.append(Look(at, found, Rates(recorded, published, applied)))
+        screen.looks.append(StatusSnapshot(at, found, Rates(recorded, published, applied)))
     monkeypatch.setattr("time.strftime", lambda _: "06:11:34")
     console = Console(width=120, file=StringIO())
     with console.capture() as capture:
@@ -70,7 +70,7 @@ def test_trace(database_url: str, redis_url: str, prefix: str) -> None:
     addresses: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     wallet = Consumer("wallet", topics=["customers"])
     wallet.on("credited")(credit)
-    with Bench(database_url, redis_url, prefix) as bench:
+    with RelayHarness(database_url, redis_url, prefix) as bench:
         event_id, *_ = bench.write(3, topic="customers", key="39", version=1)
         drain(bench.relay())
         worker = Worker(wallet, ConsumerSettings(**addresses, block_seconds=0.01))

@@ -15,7 +15,7 @@ import redis
 from outbox import record
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import schema as schemas
-from tests.support.relay_harness import Bench
+from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
 WRITERS = 16
@@ -28,7 +28,7 @@ class Writers:
     `committed` is what they know to be committed, by event id.
     """
 
-    def __init__(self, bench: Bench, seconds: float) -> None:
+    def __init__(self, bench: RelayHarness, seconds: float) -> None:
         self.bench, self.seconds = bench, seconds
         self.committed: list[str] = []
         self.failures: list[BaseException] = []
@@ -97,7 +97,7 @@ def test_chaos(
     database_url, redis_url = own_postgres().url, own_valkey(server).url
     for branch in ("outbox", "consumer"):
         schemas.upgrade(database_url, branch)  # type: ignore[arg-type]
-    with Bench(database_url, redis_url) as bench:
+    with RelayHarness(database_url, redis_url) as bench:
         bench.make_tables()
 
         def consume() -> subprocess.Popen[bytes]:

@@ -17,10 +17,10 @@ from pytest_outbox import missing
 from tests.faults.fire.run import PREFIX, Fire
 from tests.faults.fire.work import QUEUE
 from tests.support.cluster import Cluster
-from tests.support.waiting import lasting
+from tests.support.waiting import fault_seconds
 
 pytestmark = [pytest.mark.xdist_group("soak"), pytest.mark.timeout(240)]  # each has fifteen processes
-SECONDS = lasting(8, 60)
+SECONDS = fault_seconds(8, 60)
 #: What is broken afterwards, and what is said about it.
 BROKEN_IN_POSTGRESQL = {
     "INSERT INTO letters SELECT * FROM letters LIMIT 1": "not every effect once: 1 ",

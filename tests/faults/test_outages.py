@@ -33,8 +33,8 @@ from outbox.postgres import schema as schemas
 from outbox.telemetry import StreamFailed
 from tests.support.forkserver import Child
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import ROOT, TOPIC, Bench, QueueBench, drain, ledger
-from tests.support.waiting import eventually, lasting
+from tests.support.relay_harness import ROOT, TOPIC, QueueBench, RelayHarness, drain, ledger
+from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import TABLES, wallet
 
 CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
@@ -58,13 +58,15 @@ def postgres(own_postgres: Callable[..., PostgresServer]) -> PostgresServer:
     return server
 
 
-def opened_bench(stack: ExitStack, database_url: str, redis_url: str, kind: type[Bench] = Bench) -> Bench:
+def opened_bench(
+    stack: ExitStack, database_url: str, redis_url: str, kind: type[RelayHarness] = RelayHarness
+) -> RelayHarness:
     bench = stack.enter_context(kind(database_url, redis_url))
     bench.make_tables()
     return bench
 
 
-def settled(bench: Bench, ids: list[str], seconds: float = 20) -> None:
+def settled(bench: RelayHarness, ids: list[str], seconds: float = 20) -> None:
     """Everything recorded has its effect once, and nothing is pending."""
     expected = Counter(dict.fromkeys(ids, 1))
     eventually(lambda: bench.effects() == expected, seconds, f"{len(ids)} effects", ignoring=(psycopg.Error,))
@@ -76,7 +78,7 @@ def output(process: subprocess.Popen[bytes], path: Path) -> str:
     return path.read_text()
 
 
-def logged(bench: Bench, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
+def logged(bench: RelayHarness, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
     """A process whose output goes to a file."""
     process = Child(
         [sys.executable, "-m", *command], cwd=ROOT,
@@ -87,7 +89,7 @@ def logged(bench: Bench, path: Path, *command: str, **environment: str) -> subpr
     return process
 
 
-def credits_and_names(bench: Bench, version: int) -> list[str]:
+def credits_and_names(bench: RelayHarness, version: int) -> list[str]:
     """A credit of 50.00 to A, and a state of A of that version."""
     (credit,) = bench.write(1, version=version, payload={"amount": "50.00"})
     (state,) = bench.write(1, version=version, type="renamed", payload={"name": f"v{version}"})
@@ -95,7 +97,7 @@ def credits_and_names(bench: Bench, version: int) -> list[str]:
 
 
 @pytest.mark.parametrize("tries", [3, 20], ids=["three times", "for good"])
-def test_o_05_a_stream_of_the_wrong_type_holds_its_events_in_order(bench: Bench, tries: int) -> None:
+def test_o_05_a_stream_of_the_wrong_type_holds_its_events_in_order(bench: RelayHarness, tries: int) -> None:
     """Publishing of version 1 fails; versions 2 to 5 of its key wait for it, and other streams go on.
 
     There is no OUT_DEAD: nothing is ever given up. What cannot be published is held, and status tells how much and why.
@@ -134,8 +136,8 @@ def test_o_05_a_stream_of_the_wrong_type_holds_its_events_in_order(bench: Bench,
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
@@ -252,7 +254,7 @@ def test_a_postgresql_that_hangs_ends_status_and_doctor_with_a_clear_error(
     stack: ExitStack, postgres: PostgresServer, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     """Also one that hangs when the connection is there: its own time-outs and TCP's do not end that."""
-    bench = stack.enter_context(Bench(postgres.url, redis_url, prefix))
+    bench = stack.enter_context(RelayHarness(postgres.url, redis_url, prefix))
     monkeypatch.setattr(operations, "_DATABASE_SECONDS", 1.0)
     monkeypatch.setattr(doctor, "_ANSWER_SECONDS", 1.0)
     settings = bench.settings(database_url=f"{postgres.url}?connect_timeout=2")
@@ -287,10 +289,10 @@ def test_o_31_o_51_an_outage_costs_no_attempts_few_lines_and_little_cpu(
 ) -> None:
     """As in the case, a relay, four consumers and four workers of a queue, and sixty times the longest pause between tries; that
     is a second there."""
-    seconds = lasting(8, 60)
+    seconds = fault_seconds(8, 60)
     longest = str(seconds / 60)
     server = own_valkey(settings={"appendonly": "yes", "appendfsync": "always"})
-    benches = [opened_bench(stack, postgres.url, server.url, kind) for kind in (Bench, QueueBench)]
+    benches = [opened_bench(stack, postgres.url, server.url, kind) for kind in (RelayHarness, QueueBench)]
     commands = [("outbox", "relay"), *(bench.consumer for bench in benches for _ in range(4))]
     paths = [tmp_path / str(number) for number in range(len(commands))]
     pauses = {f"{side}_BACKOFF_MAX_SECONDS": longest for side in ("OUTBOX", "CONSUMER")}
@@ -328,9 +330,9 @@ def _cpu_seconds(process: subprocess.Popen[bytes]) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", [Bench, QueueBench], ids=["events", "jobs"])
+@pytest.mark.parametrize("kind", [RelayHarness, QueueBench], ids=["events", "jobs"])
 def test_o_43_redis_restarted_again_and_again(
-    stack: ExitStack, postgres: PostgresServer, own_valkey: Callable[..., ValkeyServer], kind: type[Bench]
+    stack: ExitStack, postgres: PostgresServer, own_valkey: Callable[..., ValkeyServer], kind: type[RelayHarness]
 ) -> None:
     """Five times during 100 events, the third time at once after the second; what is shortened is the pause between events.
     Every other time it is killed, else it shuts down."""
@@ -339,7 +341,7 @@ def test_o_43_redis_restarted_again_and_again(
     processes = [bench.start(**QUICK), bench.start(*bench.consumer, **QUICK)]
     ids = bench.write(1)
     settled(bench, ids)
-    pause, started = lasting(0.03, 0.2), 0.0
+    pause, started = fault_seconds(0.03, 0.2), 0.0
     for number in range(1, 100):
         ids += bench.write(1)
         if number in (15, 35, 37, 60, 80):
@@ -370,7 +372,7 @@ def test_o_44_connections_that_the_other_side_forgot(
     before = established(proxy.port)
     assert len(before) >= 2
     proxy.deaf = True
-    time.sleep(lasting(4, 30))  # the length of the outage
+    time.sleep(fault_seconds(4, 30))  # the length of the outage
     assert proxy.forget() >= 2
     proxy.deaf = False
     ids += bench.write(5)
@@ -411,7 +413,7 @@ def test_o_45_blocking_for_longer_than_the_time_out_is_no_error(
 
     eventually(lambda: bench.redis.info("clients")["blocked_clients"] == 1)
     before = connections()
-    time.sleep(lasting(6, 30))  # the idle time
+    time.sleep(fault_seconds(6, 30))  # the idle time
     assert connections() == before
     ids += bench.write(1)
     drain(relay)
@@ -440,7 +442,7 @@ def test_o_46_postgresql_restarted_and_backends_terminated(
                 connection.commit()
         before = [len(path.read_text().splitlines()) for path in paths]
         postgres.kill()
-        time.sleep(lasting(1, 10))  # the length of the outage
+        time.sleep(fault_seconds(1, 10))  # the length of the outage
         postgres.start()
         ended: set[str] = set()
         eventually(lambda: ended.update(_terminated(postgres.url, ended)) or len(ended) == 2, 20)  # noqa: B023
@@ -525,13 +527,16 @@ class _Loading:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", [Bench, QueueBench], ids=["events", "jobs"])
+@pytest.mark.parametrize("kind", [RelayHarness, QueueBench], ids=["events", "jobs"])
 def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
-    new_database_url: Callable[[], str], stack: ExitStack, own_valkey: Callable[..., ValkeyServer], kind: type[Bench]
+    new_database_url: Callable[[], str],
+    stack: ExitStack,
+    own_valkey: Callable[..., ValkeyServer],
+    kind: type[RelayHarness],
 ) -> None:
     """500 of them are not read yet, and 100 events not published, when maxmemory falls below what is used."""
 
-    def survives(bench: Bench) -> None:
+    def survives(bench: RelayHarness) -> None:
         processes = [bench.start(**QUICK), bench.start(*bench.consumer, **QUICK)]
         settled(bench, ids := bench.write(1))  # the group is there: it could not be made at full memory
         processes[1].send_signal(signal.SIGSTOP)
@@ -560,7 +565,7 @@ def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
         list(pool.map(survives, benches))
 
 
-def test_o_54_what_both_groups_have_acknowledged_does_not_stay_in_memory(bench: Bench) -> None:
+def test_o_54_what_both_groups_have_acknowledged_does_not_stay_in_memory(bench: RelayHarness) -> None:
     """20,000 events instead of 50,000."""
     transport = bench.transport()
     for group in ("one", "two"):
@@ -581,7 +586,7 @@ def test_o_54_what_both_groups_have_acknowledged_does_not_stay_in_memory(bench: 
 
 
 @pytest.mark.parametrize("payload", ["x" * 7_990, "x" * 8_100, "x" * 200_000, "😀" * 3_000], ids=len)
-def test_o_60_payloads_of_any_length_are_delivered_byte_equal(bench: Bench, payload: str) -> None:
+def test_o_60_payloads_of_any_length_are_delivered_byte_equal(bench: RelayHarness, payload: str) -> None:
     event = bench.event(payload=payload)
     with psycopg.connect(bench.database_url) as connection:
         record(connection, event)
@@ -592,7 +597,7 @@ def test_o_60_payloads_of_any_length_are_delivered_byte_equal(bench: Bench, payl
 
 @pytest.mark.long
 @pytest.mark.parametrize("left", [False, True], ids=["new", "taken over"])
-def test_o_61_megabytes_are_processed_in_bounded_memory(bench: Bench, tmp_path: Path, left: bool) -> None:
+def test_o_61_megabytes_are_processed_in_bounded_memory(bench: RelayHarness, tmp_path: Path, left: bool) -> None:
     """100 events of 1 MB, 100 of them wanted at once, in 256 MB; an event over the limit is refused before anything is sent."""
     bench.make_tables()
     with psycopg.connect(bench.database_url) as connection:

@@ -34,7 +34,7 @@ from outbox.store import keeps_session
 from tests.support import forkserver
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import ROOT, TOPIC, Bench, ledger, note
+from tests.support.relay_harness import ROOT, TOPIC, RelayHarness, ledger, note
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -54,15 +54,15 @@ def bouncer(own_bouncer: Callable[..., Bouncer], postgres_url: str) -> Bouncer:
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str, bouncer: Bouncer) -> Iterator[Bench]:
+def bench(database_url: str, redis_url: str, prefix: str, bouncer: Bouncer) -> Iterator[RelayHarness]:
     """All of ours goes through the pooler; `db` does not."""
-    with Bench(database_url, redis_url, prefix) as made:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         made.make_tables()
         made.database_url = bouncer.through(database_url)
         yield made
 
 
-def consumer_settings(bench: Bench, **options: Any) -> ConsumerSettings:
+def consumer_settings(bench: RelayHarness, **options: Any) -> ConsumerSettings:
     return ConsumerSettings(
         database_url=bench.database_url,
         redis_url=bench.redis_url,
@@ -78,7 +78,7 @@ class Writers:
     `committed` is what they know to be committed; more may be, where the answer to a COMMIT was lost.
     """
 
-    def __init__(self, bench: Bench, threads: int) -> None:
+    def __init__(self, bench: RelayHarness, threads: int) -> None:
         self.committed: list[str] = []
         self.errors: Counter[str] = Counter()
         self._bench, self._enough = bench, threading.Event()
@@ -116,7 +116,7 @@ class Writers:
 
 
 @pytest.mark.parametrize("kills", [0, 6])
-def test_o_77_every_event_is_applied_once(bench: Bench, bouncer: Bouncer, tmp_path: Path, kills: int) -> None:
+def test_o_77_every_event_is_applied_once(bench: RelayHarness, bouncer: Bouncer, tmp_path: Path, kills: int) -> None:
     """Three writers, two relays and two consumers share three sessions, and PgBouncer is killed -9 among them."""
     log = tmp_path / "log"
     processes = [bench.start(log=log, OUTBOX_BATCH_ROWS="50") for _ in range(2)]
@@ -164,7 +164,7 @@ def test_prepared_statements_of_clients_meet_each_other(bouncer: Bouncer, databa
 
 
 def test_o_77_a_consumer_whose_prepared_statements_would_be_mixed_up_does_not_start(
-    bench: Bench, bouncer: Bouncer, own_bouncer: Callable[..., Bouncer], database_url: str
+    bench: RelayHarness, bouncer: Bouncer, own_bouncer: Callable[..., Bouncer], database_url: str
 ) -> None:
     def level(**options: Any) -> str:
         findings = consumer_doctor.examine(ledger, consumer_settings(bench, **options))
@@ -195,13 +195,15 @@ def test_o_77_a_consumer_whose_prepared_statements_would_be_mixed_up_does_not_st
 # --- LISTEN --------------------------------------------------------------------------------------------------------------
 
 
-def published(bench: Bench, seconds: float) -> None:
+def published(bench: RelayHarness, seconds: float) -> None:
     """A new event is in the stream within so many seconds."""
     (event_id,) = bench.write()
     eventually(lambda: bench.ids()[-1:] == [event_id], seconds, "published")
 
 
-def test_o_78_an_idle_relay_notices_events_without_listening(bench: Bench, bouncer: Bouncer, tmp_path: Path) -> None:
+def test_o_78_an_idle_relay_notices_events_without_listening(
+    bench: RelayHarness, bouncer: Bouncer, tmp_path: Path
+) -> None:
     """Settings are the defaults. Other clients use up the sessions meanwhile, so that a LISTEN would be somebody else's."""
     bench.start(log=tmp_path / "log")
     published(bench, 20)
@@ -222,7 +224,7 @@ def test_o_47_nothing_hangs_on_one_connection_of_an_idle_relay(
 ) -> None:
     """Its session is ended, then its connections are cut; each time the next event is there within two seconds."""
     log = tmp_path / "log"
-    with Bench(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
+    with RelayHarness(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
         bench.database_url = through(proxy, database_url)
         bench.start(log=log)
         published(bench, 20)
@@ -245,7 +247,7 @@ def test_o_47_a_relay_whose_connection_was_forgotten_is_stood_in_for(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
     """Half-open: it waits until TCP gives up (half a minute, and not the poll interval), the other relay does not."""
-    with Bench(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
+    with RelayHarness(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
         direct, bench.database_url = bench.database_url, through(proxy, database_url)
         bench.start()
         published(bench, 20)
@@ -271,7 +273,7 @@ def credit_slowly(event: Envelope, session: Session) -> None:
 
 @pytest.mark.parametrize("pooled", [True, False], ids=["pooler", "direct"])
 def test_o_79_a_limit_for_idle_transactions(
-    bench: Bench, database_url: str, bouncer: Bouncer, pooled: bool, tmp_path: Path
+    bench: RelayHarness, database_url: str, bouncer: Bouncer, pooled: bool, tmp_path: Path
 ) -> None:
     """Redis answers late, and a handler waits for longer than PostgreSQL lets a transaction be idle.
 
@@ -308,7 +310,7 @@ def test_o_79_a_limit_for_idle_transactions(
 # --- every command -------------------------------------------------------------------------------------------------------------
 
 
-def command(bench: Bench, *words: str) -> tuple[int, str]:
+def command(bench: RelayHarness, *words: str) -> tuple[int, str]:
     """Exit code, and what it said (or the reason, where it said nothing)."""
     addresses = {
         "DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix
@@ -319,7 +321,7 @@ def command(bench: Bench, *words: str) -> tuple[int, str]:
     return ended.returncode, ended.stdout or ended.stderr
 
 
-def test_every_command_through_a_pooler(bench: Bench) -> None:
+def test_every_command_through_a_pooler(bench: RelayHarness) -> None:
     target = "tests.support.relay_harness:ledger"
     for side in ("outbox", "consumer"):
         code, said = command(bench, side, "migrate", "--schema", "another")
@@ -384,7 +386,7 @@ def test_o_73_eight_migrate_at_once_through_a_pooler(bouncer: Bouncer, empty_dat
 
 
 def test_statement_pooling_is_refused(
-    bench: Bench, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str
+    bench: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str
 ) -> None:
     """By everything that would begin a transaction later, or never; nothing is published before."""
     bench.database_url = own_bouncer(postgres_url, pool_mode="statement").through(database_url)
@@ -413,7 +415,7 @@ def test_statement_pooling_is_refused(
 
 
 def test_session_pooling_is_fine(
-    bench: Bench, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str
+    bench: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str
 ) -> None:
     bench.database_url = own_bouncer(postgres_url, pool_mode="session").through(database_url)
     bench.write(3)
@@ -426,7 +428,7 @@ def test_session_pooling_is_fine(
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
 def test_the_mode_of_a_pooler_is_told_apart_or_not_waited_for(
-    bench: Bench, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str, mode: str
+    bench: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str, mode: str
 ) -> None:
     def seen(pool_size: int, **settings: str) -> str:
         there = own_bouncer(postgres_url, pool_mode=mode, pool_size=pool_size, **settings)
@@ -467,7 +469,9 @@ def test_the_mode_is_told_apart_while_another_client_comes_and_goes(bouncer: Bou
             thread.join()
 
 
-def test_a_handler_that_commits_is_found_out_through_a_pooler(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_handler_that_commits_is_found_out_through_a_pooler(
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     """What tells one transaction from the next is the name of the application, which the pooler hands on."""
     hasty = Consumer("hasty", topics=[TOPIC])
 

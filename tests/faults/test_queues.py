@@ -37,22 +37,22 @@ from outbox.errors import StreamUnusable
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, Settled
-from tests.support.consumer_harness import QueueSite, job
+from tests.support.consumer_harness import QueueHarness, job
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.waiting import eventually, in_time, lasting
+from tests.support.waiting import eventually, fault_seconds, in_time
 
 MAIL = "queue/accounts"
 
 
 @pytest.fixture
-def site(database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> Iterator[QueueSite]:
+def site(database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> Iterator[QueueHarness]:
     with ExitStack() as stack:
-        found = QueueSite(database_url, own_valkey().url, tmp_path, stack)
+        found = QueueHarness(database_url, own_valkey().url, tmp_path, stack)
         yield found
         found.all_is_well()
 
 
-def started(site: QueueSite) -> Counter[str]:
+def started(site: QueueHarness) -> Counter[str]:
     return Counter(site.starts.read_text().split())
 
 
@@ -60,10 +60,10 @@ def started(site: QueueSite) -> Counter[str]:
 
 
 @pytest.mark.long
-def test_o_28_workers_that_are_stopped_again_and_again_lose_no_job(site: QueueSite) -> None:
+def test_o_28_workers_that_are_stopped_again_and_again_lose_no_job(site: QueueHarness) -> None:
     """50 jobs a second for as long as it lasts; one worker after the other is stopped as soon as another has started, five times
     at least instead of forty."""
-    restarts, over, numbers = round(lasting(5, 40)), threading.Event(), count(1)
+    restarts, over, numbers = round(fault_seconds(5, 40)), threading.Event(), count(1)
     number = 0
 
     def push() -> None:
@@ -99,7 +99,7 @@ def test_o_28_workers_that_are_stopped_again_and_again_lose_no_job(site: QueueSi
 
 
 @pytest.mark.long
-def test_o_29_a_job_whose_worker_is_killed_starts_elsewhere_soon(site: QueueSite) -> None:
+def test_o_29_a_job_whose_worker_is_killed_starts_elsewhere_soon(site: QueueHarness) -> None:
     """Although it may take an hour."""
     handlers = (site.folder / "shop.py").read_text().replace("raw=True", "raw=True, timeout_seconds=3600")
     (site.folder / "shop.py").write_text(handlers)
@@ -127,7 +127,7 @@ def test_o_29_a_job_whose_worker_is_killed_starts_elsewhere_soon(site: QueueSite
 
 @pytest.mark.long
 @pytest.mark.parametrize("reads", ["queues=['paper']", "topics=['paper']"], ids=["another queue's", "a topic's"])
-def test_o_39_jobs_of_a_queue_whose_own_workers_are_gone_are_ready_again(site: QueueSite, reads: str) -> None:
+def test_o_39_jobs_of_a_queue_whose_own_workers_are_gone_are_ready_again(site: QueueHarness, reads: str) -> None:
     """Made so by a worker of another queue, or by a consumer of topics; meanwhile they are seen as orphaned."""
     claim, what = {"CONSUMER_CLAIM_SECONDS": "1"}, "job" if "queues" in reads else "on"
     (site.folder / "other.py").write_text(
@@ -147,7 +147,7 @@ def test_o_39_jobs_of_a_queue_whose_own_workers_are_gone_are_ready_again(site: Q
         eventually(lambda: site.lists.queues()[0].orphaned == 1)
         eventually(lambda: (site.pending(), site.unread()) == (0, 1))
         ready = time.monotonic() - killed
-        time.sleep(lasting(0, 10))  # nobody is there for so long
+        time.sleep(fault_seconds(0, 10))  # nobody is there for so long
         assert site.lists.queues()[0].orphaned == 0
         next_one = site.consumer(**claim)
         site.ready(2 * number)
@@ -162,7 +162,7 @@ def test_o_39_jobs_of_a_queue_whose_own_workers_are_gone_are_ready_again(site: Q
 
 
 @pytest.mark.long
-def test_o_27_jobs_whose_claim_is_heard_of_by_nobody_are_done_in_time(site: QueueSite) -> None:
+def test_o_27_jobs_whose_claim_is_heard_of_by_nobody_are_done_in_time(site: QueueHarness) -> None:
     """The reply to a worker that waits is lost, and its connection with it; or the worker is killed as it gets one. All the time the
     queue has all that is not done."""
     claim, chance, over = {"CONSUMER_CLAIM_SECONDS": "1"}, random.Random(27), threading.Event()
@@ -204,7 +204,7 @@ def test_o_27_jobs_whose_claim_is_heard_of_by_nobody_are_done_in_time(site: Queu
             in_time(2, done_after_a_lost_reply)
             worker.terminate()
             assert worker.wait(20) == 0
-            kills = round(lasting(4, 100))
+            kills = round(fault_seconds(4, 100))
 
             def done_after_kills() -> float:
                 nonlocal kills
@@ -240,7 +240,7 @@ def test_o_27_jobs_whose_claim_is_heard_of_by_nobody_are_done_in_time(site: Queu
 class Shop:
     """A relay and a worker that a test runs round by round."""
 
-    def __init__(self, site: QueueSite, stack: ExitStack) -> None:
+    def __init__(self, site: QueueHarness, stack: ExitStack) -> None:
         self.site, self.lists = site, site.lists
         self.addresses: dict[str, Any] = {"database_url": site.database_url, "redis_url": site.redis_url}
         self.relay = Relay(RelaySettings(**self.addresses, check_seconds=0.02, trim_seconds=0.02))
@@ -277,7 +277,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(site: QueueSite) -> Iterator[Shop]:
+def shop(site: QueueHarness) -> Iterator[Shop]:
     with ExitStack() as stack:
         yield Shop(site, stack)
 
@@ -560,7 +560,7 @@ def test_o_53_a_consumer_that_comes_when_memory_is_full_drains_its_queue(shop: S
 
 
 @pytest.mark.long
-def test_o_64_a_worker_does_good_jobs_behind_broken_ones_soon_and_at_leisure(site: QueueSite) -> None:
+def test_o_64_a_worker_does_good_jobs_behind_broken_ones_soon_and_at_leisure(site: QueueHarness) -> None:
     """200 have lost their data when they are due, with 50 good ones behind them."""
     site.consumer(CONSUMER_BLOCK_SECONDS="1", CONSUMER_CHECK_SECONDS="1", CONSUMER_CLAIM_SECONDS="60")
     site.ready(1)
@@ -607,7 +607,7 @@ def test_a_job_that_a_queue_has_twice_is_not_missing_for_ever(shop: Shop, delay:
 
 def test_no_job_starts_before_its_time_not_even_by_a_part_of_a_millisecond(shop: Shop) -> None:
     shop.lists.open("ledger", [MAIL])
-    until = time.monotonic() + lasting(3, 10)
+    until = time.monotonic() + fault_seconds(3, 10)
     early = []
     while time.monotonic() < until:
         now = datetime.now(UTC)

@@ -17,7 +17,7 @@ import redis
 
 from outbox.embedded import ValkeyServer, redis_servers
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import Bench
+from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually, in_time
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.xdist_group("recovery")]  # one set of servers
@@ -36,7 +36,7 @@ class Place:
         self.name, self.stack, self.ids = name, stack, list[str]()
         self.server = stack.enter_context(ValkeyServer(program=redis_servers()[name], settings={"appendonly": "yes"}))
         self.proxy = stack.enter_context(Proxy(port_of(self.server.url)))
-        self.bench = stack.enter_context(Bench(database_url, self.server.url))
+        self.bench = stack.enter_context(RelayHarness(database_url, self.server.url))
         self.bench.make_tables()
         self.logs = [folder / f"{name}-{side}" for side in _COMMANDS]
         address = {"REDIS_URL": through(self.proxy, self.server.url)}

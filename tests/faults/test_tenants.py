@@ -21,7 +21,7 @@ from outbox.doctor import Finding, examine
 from outbox.operations import drop_group, status
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
-from tests.support.relay_harness import Bench, ledger
+from tests.support.relay_harness import RelayHarness, ledger
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.long
 class Tenant:
     """One installation: a schema, a prefix, a relay and a consumer of its own."""
 
-    def __init__(self, name: str, bench: Bench, prefix: str) -> None:
+    def __init__(self, name: str, bench: RelayHarness, prefix: str) -> None:
         self.schema, self.prefix, self._bench = name, f"{prefix}{name}:", bench
         for branch in ("outbox", "consumer"):
             schemas.upgrade(bench.database_url, branch, schema=name)  # type: ignore[arg-type]
@@ -75,11 +75,11 @@ class Tenant:
 @pytest.fixture(params=["two schemas", "two databases"])
 def benches(
     request: pytest.FixtureRequest, empty_databases: Callable[[], str], redis_url: str
-) -> Iterator[tuple[Bench, Bench]]:
+) -> Iterator[tuple[RelayHarness, RelayHarness]]:
     """Each tenant's; one for both where they share a database."""
     with ExitStack() as stack:
         number = 1 if request.param == "two schemas" else 2
-        made = [stack.enter_context(Bench(empty_databases(), redis_url)) for _ in range(number)]
+        made = [stack.enter_context(RelayHarness(empty_databases(), redis_url)) for _ in range(number)]
         for each in made:
             each.make_tables()
         yield made[0], made[-1]
@@ -90,7 +90,7 @@ def levels(findings: list[Finding], code: str) -> set[str]:
 
 
 def test_o_92_what_happens_to_one_tenant_is_not_the_others(
-    benches: tuple[Bench, Bench], prefix: str, stack: ExitStack
+    benches: tuple[RelayHarness, RelayHarness], prefix: str, stack: ExitStack
 ) -> None:
     """The first one's relay is stopped, and its tables and the lock of its maintenance are held by somebody else."""
     bench = benches[0]

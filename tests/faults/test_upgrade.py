@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from outbox.postgres import schema as schemas
-from tests.support.relay_harness import ROOT, Bench
+from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
 #: The schema revisions of each release, by commit.
@@ -37,7 +37,7 @@ def release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
 class Deploy:
     """Processes of either version, which have the same servers."""
 
-    def __init__(self, bench: Bench, logs: Path) -> None:
+    def __init__(self, bench: RelayHarness, logs: Path) -> None:
         self.bench, self._logs, self._numbers = bench, logs, count()
 
     def start(self, version: Path, *commands: str) -> list[subprocess.Popen[bytes]]:
@@ -94,7 +94,7 @@ class Deploy:
 
 @pytest.fixture
 def deploy(empty_database_url: str, redis_url: str, prefix: str, tmp_path: Path) -> Iterator[Deploy]:
-    with Bench(empty_database_url, redis_url, prefix) as bench:
+    with RelayHarness(empty_database_url, redis_url, prefix) as bench:
         bench.make_tables()
         bench.db.execute("CREATE TABLE public.entities (key text PRIMARY KEY, version bigint NOT NULL)")
         yield Deploy(bench, tmp_path)

@@ -10,7 +10,7 @@ import pytest
 
 from outbox.errors import SettingsError, TransportUnavailable
 from outbox.relay import _worth_retrying as worth_the_relays_retry
-from outbox.retry import Stop, until_done
+from outbox.retry import Stop, retry_until_done
 
 
 class Hurried(Stop):
@@ -33,7 +33,7 @@ def pauses(tries: int) -> list[float]:
         if next(left) > 1:
             raise ConnectionError
 
-    until_done(
+    retry_until_done(
         call, worth_retrying=lambda _: True, longest_pause_seconds=1.0, stopping=stopping, failed=lambda _: None,
         log=logging.getLogger("test"), who="test",
     )  # fmt: skip
@@ -72,7 +72,7 @@ def test_who_is_stopped_in_an_outage_does_not_say_that_he_goes_on(caplog: pytest
     for stops in (False, True):
         caplog.clear()
         stopping = Hurried()
-        until_done(
+        retry_until_done(
             partial(call, stopping, stops=stops), worth_retrying=lambda _: True, longest_pause_seconds=1.0, stopping=stopping,
             failed=lambda _: None, log=logging.getLogger("test"), who="test",
         )  # fmt: skip

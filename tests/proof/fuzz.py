@@ -40,7 +40,7 @@ import typer
 import consumer.cli
 import outbox.cli
 from consumer import Consumer, Envelope, Order
-from consumer.ledger import Aside
+from consumer.ledger import FailedMessage
 from consumer.operations.views import fields_shown, letter_line, letter_told, pairs_of, record
 from consumer.processing import outcomes
 from consumer.settings import ConsumerSettings
@@ -53,7 +53,7 @@ from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings, RelaySettings
 from outbox.transport import stream as streams
 from tests.proof.evidence import record as record_figures
-from tests.support.relay_harness import TOPIC, Bench, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, ledger
 from tests.support.waiting import eventually
 
 #: No input may take longer.
@@ -100,7 +100,7 @@ workers.job("send")(nothing)
 def receive(stream: str, parts: Sequence[bytes]) -> None:
     """A consumer reads an entry: what comes of it can be written to PostgreSQL, whatever it is."""
     (delivery,) = streams._deliveries(stream, [(b"1-1", parts)])
-    item = outcomes.decode(delivery, workers if is_queue(stream) else readers, outcomes.Limits())
+    item = outcomes.decode(delivery, workers if is_queue(stream) else readers, outcomes.ProcessingLimits())
     if item.dead_letter:
         _must_be_storable(item.dead_letter.error)
         assert sum(map(len, item.dead_letter.parts())) <= sum(map(len, parts))
@@ -163,7 +163,7 @@ def show(texts: Sequence[str | None], number: int, parts: Sequence[bytes]) -> No
     """An operator looks at a dead letter: nothing in it is a command to his terminal."""
     topic, kind, key, error = texts
     now = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
-    letter = Aside(
+    letter = FailedMessage(
         number, None, topic or "", kind, key, number, "undecodable", error, error, number, now, now, topic or "", "1-1"
     )
     json.dumps([record(letter), fields_shown(pairs_of(parts), payload=True)])
@@ -404,7 +404,7 @@ def _too_long(*_: object) -> None:
     raise TimeoutError(f"took more than {MOST_SECONDS} s")
 
 
-def through_a_consumer(bench: Bench, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
+def through_a_consumer(bench: RelayHarness, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
     """Broken entries, and a good one after each, in a stream that a real consumer reads. Then its dead letters are tried again.
 
     Returns:
@@ -498,7 +498,7 @@ def main() -> int:
     with PostgresServer() as postgres, ValkeyServer() as valkey:
         for branch in ("outbox", "consumer"):
             schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
-        with Bench(postgres.url, valkey.url) as bench:
+        with RelayHarness(postgres.url, valkey.url) as bench:
             found, ends = through_a_consumer(bench, given.entries, given.seed)
     wrong += found
     print(", ".join(f"{number:,} {what}" for what, number in ends.items()))

@@ -8,7 +8,7 @@ import pytest
 
 from consumer.processing import outcomes
 from tests.proof import fuzz
-from tests.support.relay_harness import Bench
+from tests.support.relay_harness import RelayHarness
 
 
 def test_what_comes_from_outside_is_taken_or_refused() -> None:
@@ -24,7 +24,7 @@ def test_what_goes_wrong_is_printed_as_a_line_for_a_test(monkeypatch: pytest.Mon
 
 
 def test_a_consumer_gets_through_what_is_broken(database_url: str, redis_url: str, prefix: str) -> None:
-    with Bench(database_url, redis_url, prefix) as bench:
+    with RelayHarness(database_url, redis_url, prefix) as bench:
         wrong, ends = fuzz.through_a_consumer(bench, 200, seed=0)
         assert wrong == []
         assert ends["applied"] >= 200

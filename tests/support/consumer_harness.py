@@ -87,7 +87,7 @@ class Process(Child):
         return super().wait(timeout)
 
 
-class Site:
+class ConsumerHarness:
     """A database and a server of the test's own, and processes that work on them.
 
     Attributes:
@@ -233,7 +233,7 @@ class Site:
         return found.read_text() if found.exists() else ""
 
 
-class QueueSite(Site):
+class QueueHarness(ConsumerHarness):
     """The same with jobs: what is pending is what runs, what is unread is ready or delayed."""
 
     base = "{queue/accounts}"
@@ -293,14 +293,14 @@ def job(**fields: Any) -> Job:
 
 
 #: Where a case is about events and about jobs.
-SITES = {"stream": Site, "queue": QueueSite}
+SITES = {"stream": ConsumerHarness, "queue": QueueHarness}
 both = pytest.mark.parametrize("site", SITES, indirect=True)
 
 
 @pytest.fixture
 def site(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Site]:
+) -> Iterator[ConsumerHarness]:
     with ExitStack() as stack:
         found = SITES[getattr(request, "param", "stream")](database_url, own_valkey().url, tmp_path, stack)
         yield found

@@ -13,10 +13,10 @@ import psycopg
 from consumer.dashboard.app import Sources
 from consumer.dashboard.looks import History
 from outbox.doctor import Finding
-from outbox.operations import Aside, GroupStatus, Overview, QueueStatus, Status, StreamStatus
-from outbox.operations.rates import Look, Rates
+from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus, Status, StreamStatus
+from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import Newest, Trace
-from outbox.store import LedgerRow, OutboxRow, PutAside, SealedBatch
+from outbox.store import FailureRecord, LedgerRow, OutboxRow, SealedBatch
 from outbox.transport.base import QueueState
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
@@ -69,7 +69,7 @@ def trace(_id: uuid.UUID, payload: bool) -> Trace:
     def at(milliseconds: int) -> datetime:
         return NOON + timedelta(milliseconds=milliseconds)
 
-    dead = PutAside(
+    dead = FailureRecord(
         "wallet",
         3,
         "payments",
@@ -89,15 +89,15 @@ def trace(_id: uuid.UUID, payload: bool) -> Trace:
     )  # fmt: skip
 
 
-def look(_before: Look | None) -> Look:
+def look(_before: StatusSnapshot | None) -> StatusSnapshot:
     waiting = [
         QueueState(each.queue, {"ready": sum(each.ready.values()), "running": each.running, "delayed": each.delayed}, 0,
                    each.oldest_ready_seconds, each.next_due, each.consumer, each.ready)
         for each in queues()
     ]  # fmt: skip
-    aside = Aside({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 3, ("invoices", "accounting"): 2})
+    aside = FailureCounts({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 3, ("invoices", "accounting"): 2})
     rates = Rates(412, 409, {("payments", "wallet"): 371, ("payments", "reports"): 190, ("customers", "wallet"): 38})
-    return Look(time.monotonic(), Overview(status(), waiting, aside, {}, 0.2), rates)
+    return StatusSnapshot(time.monotonic(), Overview(status(), waiting, aside, {}, 0.2), rates)
 
 
 SOURCES = Sources(look, queues, findings, trace, lambda _: Newest())

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from tests.support.relay_harness import Bench, drain
+from tests.support.relay_harness import RelayHarness, drain
 
 
-def relay(bench: Bench, rounds: int = 2, **options: object) -> None:
+def relay(bench: RelayHarness, rounds: int = 2, **options: object) -> None:
     """A relay whose every look is due, from start to end; what is published counts as old at once."""
     made = bench.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(rounds):
@@ -17,7 +17,7 @@ def relay(bench: Bench, rounds: int = 2, **options: object) -> None:
     made.close()
 
 
-def age(bench: Bench) -> None:
+def age(bench: RelayHarness) -> None:
     bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '30 days'")
     bench.db.execute(
         "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '30 days'"

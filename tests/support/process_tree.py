@@ -14,7 +14,7 @@ import pytest
 from outbox import Job
 from outbox.embedded import ValkeyServer
 from outbox.envelope import uuid7
-from tests.support.consumer_harness import KEY, SITES, QueueSite, Site
+from tests.support.consumer_harness import KEY, SITES, ConsumerHarness, QueueHarness
 from tests.support.waiting import eventually
 
 HANDLERS = """
@@ -70,16 +70,16 @@ def hang(event, connection):
 @pytest.fixture
 def site(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Site]:
+) -> Iterator[ConsumerHarness]:
     with ExitStack() as stack:
         found = SITES[getattr(request, "param", "stream")](database_url, own_valkey().url, tmp_path, stack)
         found.hand_out(HANDLERS)
         yield found
 
 
-def send(site: Site, *types: str, data: str = "{}") -> list[str]:
+def send(site: ConsumerHarness, *types: str, data: str = "{}") -> list[str]:
     ids = [str(uuid7()) for _ in types]
-    if isinstance(site, QueueSite):
+    if isinstance(site, QueueHarness):
         site.lists.enqueue(
             [
                 Job(queue="accounts", type=kind, key="A", payload={}, id=uuid.UUID(job))
@@ -94,7 +94,9 @@ def send(site: Site, *types: str, data: str = "{}") -> list[str]:
     return ids
 
 
-def wide(site: Site, *options: str, before: Sequence[str] = (), **environment: str) -> subprocess.Popen[bytes]:
+def wide(
+    site: ConsumerHarness, *options: str, before: Sequence[str] = (), **environment: str
+) -> subprocess.Popen[bytes]:
     """A consumer whose claims end so late that nothing in a test waits for it."""
     slow = {"CONSUMER_CLAIM_SECONDS": "600"} | environment
     return site.run("consumer", "run", "shop:wallet", *options, before=before, **slow)
@@ -104,12 +106,12 @@ def children(parent: subprocess.Popen[bytes]) -> list[int]:
     return [int(pid) for pid in Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text().split()]
 
 
-def effects(site: Site) -> Counter[str]:
+def effects(site: ConsumerHarness) -> Counter[str]:
     with site.connect() as connection:
         return Counter(str(event_id) for (event_id,) in connection.execute("SELECT event_id FROM public.effects"))
 
 
-def working(site: Site, number: int) -> set[int]:
+def working(site: ConsumerHarness, number: int) -> set[int]:
     """The processes that handlers ran in, once there are so many."""
 
     sent: list[str] = []

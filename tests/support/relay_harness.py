@@ -97,7 +97,7 @@ def history_of(
     )
 
 
-class Bench:
+class RelayHarness:
     """One outbox, one Redis prefix, and relays between them.
 
     Args:
@@ -275,7 +275,7 @@ class Bench:
             self.db.execute(TABLES)
 
 
-class QueueBench(Bench):
+class QueueBench(RelayHarness):
     """The same with jobs."""
 
     topic, consumer = f"{QUEUE_PREFIX}{TOPIC}", ("consumer", "run", "tests.support.relay_harness:clerk")

@@ -21,7 +21,7 @@ def event(kind: str, payload: Any, **fields: Any) -> Event:
     return Event(topic=TOPIC, type=kind, payload=payload, **fields)
 
 
-class Site:
+class StreamHarness:
     """One database, one prefix on a server; relays and workers of it, and a look past them."""
 
     def __init__(self, database_url: str, redis_url: str, prefix: str, stack: ExitStack) -> None:

@@ -84,7 +84,7 @@ def in_time(limit_seconds: float, turn: Callable[[], float], what: str = "it", *
         took.append(turn())
 
 
-def has_counted(connection: psycopg.Connection[Any]) -> None:
+def flush_statistics(connection: psycopg.Connection[Any]) -> None:
     """Return when PostgreSQL's statistics have what the connection did. Before version 15 nobody can ask for it: it takes a while."""
     if connection.info.server_version >= 150_000:
         connection.execute("SELECT pg_stat_force_next_flush()")
@@ -93,6 +93,6 @@ def has_counted(connection: psycopg.Connection[Any]) -> None:
         connection.execute("SELECT pg_sleep(0.6)")
 
 
-def lasting(seconds: float, case_seconds: float) -> float:
+def fault_seconds(seconds: float, case_seconds: float) -> float:
     """How long an outage or a load lasts: shortened, or as the acceptance case says where TEST_CASE_TIMES=1 is set."""
     return case_seconds if os.environ.get("TEST_CASE_TIMES") == "1" else seconds

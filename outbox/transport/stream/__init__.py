@@ -24,11 +24,11 @@ from outbox.errors import GroupLost, TransportError
 from outbox.transport.base import (
     Claim,
     Delivery,
+    DeliveryState,
     GroupState,
     Marker,
     ServerFacts,
     Settled,
-    Standing,
     StreamState,
     batch_number,
     is_queue,
@@ -287,7 +287,7 @@ class StreamTransport(RelayedTransport):
                     return None, False
         return None, True
 
-    def standings(self, stream: str, receipt: str) -> list[Standing]:
+    def standings(self, stream: str, receipt: str) -> list[DeliveryState]:
         """Return every group's delivery state for an entry.
 
         Raises:
@@ -307,9 +307,9 @@ class StreamTransport(RelayedTransport):
                 raise pending
             if pending:
                 _, consumer, idle_ms, count = pending[0]
-                found.append(Standing(name, True, _readable(consumer), idle_ms / 1000, count))
+                found.append(DeliveryState(name, True, _readable(consumer), idle_ms / 1000, count))
             else:
-                found.append(Standing(name, _order(group[b"last-delivered-id"].decode()) >= _order(receipt)))
+                found.append(DeliveryState(name, _order(group[b"last-delivered-id"].decode()) >= _order(receipt)))
         return found
 
     # --- diagnostics --- --

@@ -24,8 +24,8 @@ from consumer.dashboard.app import Sources, create_app
 from consumer.dashboard.guard import Attempts
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
-from outbox.operations import Aside, GroupStatus, Overview, Status, StreamStatus
-from outbox.operations.rates import Look
+from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.rates import StatusSnapshot
 from outbox.operations.trace import Newest, Trace
 from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
@@ -37,11 +37,11 @@ from tests.support.probing import free_port
 CHANGING = ("/dead/wallet/requeue", "/dead/wallet/discard")
 
 
-def look(_before: Look | None) -> Look:
+def look(_before: StatusSnapshot | None) -> StatusSnapshot:
     group = GroupStatus(HOSTILE, 3, 75.0, 3, 0, None, 4, 75.0, 2.0, True, 1, 0, None)
     stream = StreamStatus("payments", 5, 5, 0, None, 12, 0, None, None, None, [group])
     status = Status(1, 1, 5, 0.2, None, {"payments": (7, 0.1)}, [stream], [])
-    return Look(time.monotonic(), Overview(status, [], Aside({}, {}, {}), {}, 0.0), None)
+    return StatusSnapshot(time.monotonic(), Overview(status, [], FailureCounts({}, {}, {}), {}, 0.0), None)
 
 
 def _no_trace(id: uuid.UUID, payload: bool) -> Trace:
@@ -211,7 +211,7 @@ def test_a_server_that_is_away_is_said_at_once_and_is_no_error() -> None:
 
 
 def test_of_a_thousand_topics_those_are_shown_where_something_waits() -> None:
-    def many(_before: Look | None) -> Look:
+    def many(_before: StatusSnapshot | None) -> StatusSnapshot:
         found = look(None)
         topics = {f"topic-{n}": (1, float(n == 777)) for n in range(1000)}
         return replace(found, found=replace(found.found, status=replace(found.found.status, unsealed=topics)))

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from consumer import ledger as ledgers
-from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, Selection, Wait
+from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, ScheduledRetry, Selection
 from outbox.envelope import Envelope, uuid7
 from outbox.transport import Delivery
 from tests.support.wallet import stored_outcomes
@@ -46,7 +46,7 @@ def put_aside(
 ) -> None:
     ledger.claim(connection, [found.id for _, found in events])
     ledger.mark(connection, [found.id for _, found in events], "waiting")
-    ledger.wait(connection, [Wait(delivery, found, reason, seconds) for delivery, found in events])
+    ledger.wait(connection, [ScheduledRetry(delivery, found, reason, seconds) for delivery, found in events])
 
 
 def test_a_version_that_is_forgotten_before_it_is_locked_is_there_again(
@@ -93,7 +93,7 @@ def test_consumers_in_the_same_tables_leave_each_other_alone(connect: Callable[[
         assert ledger.claim(connection, ids) == ids
         assert ledger.lock_versions(connection, [KEY]) == {KEY: None}
         ledger.bury(connection, [DeadLetter(*first, "attempts", "", 1)])
-        ledger.wait(connection, [Wait(*first, "failed", 0), Wait(*second, "failed", 60)])
+        ledger.wait(connection, [ScheduledRetry(*first, "failed", 0), ScheduledRetry(*second, "failed", 60)])
         ledger.remember(connection, 3600, {TOPIC: (None, 0)})
     OURS.raise_versions(connection, {KEY: 5})
     OURS.mark(connection, [first[1].id], "dead")
@@ -165,7 +165,7 @@ def test_two_at_once_lease_different_events_and_none_waits(connect: Callable[[],
 
 def test_what_is_no_event_waits_without_an_id(connect: Callable[[], Connection]) -> None:
     connection, (delivery, _) = connect(), event(1)
-    OURS.wait(connection, [Wait(delivery, None, "failed", 60)])
+    OURS.wait(connection, [ScheduledRetry(delivery, None, "failed", 60)])
     rows = connection.execute("SELECT stream_id, event_id, type, key, version FROM public.message_failures").fetchall()
     assert rows == [("1-0", None, None, None, None)]
 

@@ -30,20 +30,20 @@ from outbox.operations.replay import Selection, replay
 from outbox.store import Store
 from outbox.transport import StreamTransport
 from outbox.transport.base import StreamState, stream_of, streams_of
-from tests.support.relay_harness import TOPIC, Bench, drain, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
 DAY = 86_400
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         made.make_tables()
         yield made
 
 
-def consume(bench: Bench, consumer: Consumer = ledger, **options: Any) -> Counter[str]:
+def consume(bench: RelayHarness, consumer: Consumer = ledger, **options: Any) -> Counter[str]:
     """A process of the consumer reads all there is, and looks after the ledger as it does at its start; the effects."""
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     worker = Worker(consumer, ConsumerSettings(**(given | {"block_seconds": 0.01} | options)))  # type: ignore[arg-type]
@@ -55,7 +55,7 @@ def consume(bench: Bench, consumer: Consumer = ledger, **options: Any) -> Counte
     return bench.effects()
 
 
-def relay(bench: Bench, **options: Any) -> None:
+def relay(bench: RelayHarness, **options: Any) -> None:
     """A relay that publishes, looks at the groups twice, and drops what is old."""
     made = bench.relay(**({"trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(2):
@@ -69,7 +69,7 @@ def aged_id(days: float) -> uuid.UUID:
     return uuid.UUID(int=int((time.time() - days * DAY) * 1000) << 80 | 7 << 76 | 2 << 62 | uuid.uuid4().int >> 68)
 
 
-def make_partition(bench: Bench, first: float, last: float) -> str:
+def make_partition(bench: RelayHarness, first: float, last: float) -> str:
     """A partition of the ledger for ids of `first` to `last` days ago, with what there is of them."""
     low, high = (int((time.time() - days * DAY) * 1000) for days in (first, last))
     name, bounds = f"processed_messages_{low}_{high}", [str(uuid.UUID(int=end << 80)) for end in (low, high)]
@@ -88,7 +88,7 @@ def make_partition(bench: Bench, first: float, last: float) -> str:
     return name
 
 
-def age(bench: Bench, days: float) -> None:
+def age(bench: RelayHarness, days: float) -> None:
     """As if everything had happened so many days earlier."""
     for table, columns in {
         "outbox": ["created_at"], "outbox_batch": ["sealed_at"], "processed_messages": ["processed_at"],
@@ -99,17 +99,17 @@ def age(bench: Bench, days: float) -> None:
     bench.db.execute("UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id()")  # or it counts as a move
 
 
-def remembered(bench: Bench) -> int:
+def remembered(bench: RelayHarness) -> int:
     return int(bench.one("SELECT count(*) FROM public.processed_messages"))
 
 
-def lose(bench: Bench, *streams: str) -> None:
+def lose(bench: RelayHarness, *streams: str) -> None:
     """Redis loses the streams and what the relay left beside them."""
     for stream in streams or (TOPIC,):
         bench.redis.delete(bench.key(stream), f"{bench.key(stream)}:relay")
 
 
-def old_and_applied(bench: Bench, days: float, events: int = 3, **options: Any) -> Counter[str]:
+def old_and_applied(bench: RelayHarness, days: float, events: int = 3, **options: Any) -> Counter[str]:
     """Events that were recorded and applied so many days ago, in a partition of the ledger of their own."""
     make_partition(bench, days + 5, days - 0.5)
     ids = [str(aged_id(days)) for _ in range(events)]
@@ -121,7 +121,7 @@ def old_and_applied(bench: Bench, days: float, events: int = 3, **options: Any) 
     return Counter(ids)
 
 
-def publish_again(bench: Bench) -> None:
+def publish_again(bench: RelayHarness) -> None:
     with bench.connect(autocommit=True) as connection:
         list(replay(Store(), connection, bench.transport(), bench.settings(), Selection()))
 
@@ -129,7 +129,7 @@ def publish_again(bench: Bench) -> None:
 # --- what the outbox still has -------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_forgotten_that_the_outbox_keeps_for_a_group_that_lags(bench: Bench) -> None:
+def test_nothing_is_forgotten_that_the_outbox_keeps_for_a_group_that_lags(bench: RelayHarness) -> None:
     """A group is silent for longer than the ledger remembers; then Redis loses everything."""
     transport = bench.transport()
     transport.open("silent", [TOPIC])
@@ -144,7 +144,7 @@ def test_nothing_is_forgotten_that_the_outbox_keeps_for_a_group_that_lags(bench:
     assert consume(bench) == once
 
 
-def test_a_consumer_starts_while_another_one_lags_and_forgets_when_that_has_caught_up(bench: Bench) -> None:
+def test_a_consumer_starts_while_another_one_lags_and_forgets_when_that_has_caught_up(bench: RelayHarness) -> None:
     transport = bench.transport()
     transport.open("slow", [TOPIC])
     old_and_applied(bench, 40, ledger_retention_days=8)
@@ -160,7 +160,7 @@ def test_a_consumer_starts_while_another_one_lags_and_forgets_when_that_has_caug
         bench.db.execute("UPDATE public.consumer_retention SET begun_at = begun_at - interval '25 hours'")
 
 
-def test_versions_are_remembered_as_long_as_what_the_outbox_keeps(bench: Bench) -> None:
+def test_versions_are_remembered_as_long_as_what_the_outbox_keeps(bench: RelayHarness) -> None:
     bench.transport().open("silent", [TOPIC])
     bench.write(type="limited", version=7)
     relay(bench)
@@ -171,7 +171,7 @@ def test_versions_are_remembered_as_long_as_what_the_outbox_keeps(bench: Bench) 
     assert bench.one("SELECT version FROM public.entity_versions") == 7
 
 
-def test_what_the_outbox_keeps_is_known_where_nothing_is_published(bench: Bench) -> None:
+def test_what_the_outbox_keeps_is_known_where_nothing_is_published(bench: RelayHarness) -> None:
     """The oldest event is looked at again and again; also for a stream of which no batch is left, and one that is lost."""
     bench.write(1)
     relay(bench)
@@ -198,7 +198,7 @@ def test_what_the_outbox_keeps_is_known_where_nothing_is_published(bench: Bench)
     )
 
 
-def test_nothing_is_forgotten_while_it_is_not_known_what_the_outbox_keeps(bench: Bench) -> None:
+def test_nothing_is_forgotten_while_it_is_not_known_what_the_outbox_keeps(bench: RelayHarness) -> None:
     once = old_and_applied(bench, 40)
     bench.db.execute("DELETE FROM public.outbox")
     relay(bench)
@@ -211,7 +211,7 @@ def test_nothing_is_forgotten_while_it_is_not_known_what_the_outbox_keeps(bench:
     assert remembered(bench) == 0, "now it is known"
 
 
-def test_the_topics_of_several_outboxes_are_kept_apart(bench: Bench) -> None:
+def test_the_topics_of_several_outboxes_are_kept_apart(bench: RelayHarness) -> None:
     """One relay is away when Redis loses everything: what its outbox had last counts, also in a new process."""
     both = Consumer("both", topics=[TOPIC, "other"])
     transport, some, now = bench.transport(), Ledger("both"), int(time.time())
@@ -230,7 +230,7 @@ def test_the_topics_of_several_outboxes_are_kept_apart(bench: Bench) -> None:
     assert time.time() - some.needed_since(bench.db, DAY).timestamp() == pytest.approx(30 * DAY, abs=60)
 
 
-def test_processes_of_one_consumer_that_read_other_topics_forget_nothing_of_each_other(bench: Bench) -> None:
+def test_processes_of_one_consumer_that_read_other_topics_forget_nothing_of_each_other(bench: RelayHarness) -> None:
     """Old and new processes of a deployment, or a deployment for each topic."""
     transport = bench.transport()
     transport.open("silent", [TOPIC])
@@ -246,7 +246,7 @@ def test_processes_of_one_consumer_that_read_other_topics_forget_nothing_of_each
     assert consume(bench) == once
 
 
-def test_who_was_away_for_long_is_not_new_to_its_topics(bench: Bench) -> None:
+def test_who_was_away_for_long_is_not_new_to_its_topics(bench: RelayHarness) -> None:
     """What it wrote down of a topic that it has left is forgotten meanwhile."""
     some, found = Ledger("ledger"), (None, DAY)
     assert sorted(some.remember(bench.db, DAY, {"here": found, "left": found})) == ["here", "left"]
@@ -257,7 +257,7 @@ def test_who_was_away_for_long_is_not_new_to_its_topics(bench: Bench) -> None:
     ]
 
 
-def test_what_the_outbox_had_is_remembered_for_a_day_more(bench: Bench) -> None:
+def test_what_the_outbox_had_is_remembered_for_a_day_more(bench: RelayHarness) -> None:
     """There may be entries in the streams of what it has dropped meanwhile, also for one who comes back."""
     some, now, margin = Ledger("ledger"), int(time.time()), DAY
 
@@ -285,7 +285,7 @@ def test_what_the_outbox_had_is_remembered_for_a_day_more(bench: Bench) -> None:
     assert days(10, later=24 * 2) == 30
 
 
-def test_copies_in_the_stream_of_what_the_outbox_has_dropped_are_recognised(bench: Bench) -> None:
+def test_copies_in_the_stream_of_what_the_outbox_has_dropped_are_recognised(bench: RelayHarness) -> None:
     """Redis loses everything; what is published again for a group that lags comes to us too, and that group is faster."""
     transport = bench.transport()
     transport.open("slow", [TOPIC])
@@ -306,12 +306,12 @@ def test_copies_in_the_stream_of_what_the_outbox_has_dropped_are_recognised(benc
 # --- what stays in the stream --------------------------------------------------------------------------------------------
 
 
-def made_anew(bench: Bench, group: str = "ledger") -> None:
+def made_anew(bench: RelayHarness, group: str = "ledger") -> None:
     """Somebody destroys the group; its consumer makes it again, at the beginning of the stream."""
     bench.redis.xgroup_destroy(bench.key(), group)
 
 
-def test_a_group_that_is_made_anew_on_an_idle_topic_gets_nothing_that_was_forgotten(bench: Bench) -> None:
+def test_a_group_that_is_made_anew_on_an_idle_topic_gets_nothing_that_was_forgotten(bench: RelayHarness) -> None:
     once = old_and_applied(bench, 40, events=5)
     relay(bench, stream_keep_seconds=0.001)
     assert bench.length() == 0, "not even the last one stays"
@@ -325,7 +325,7 @@ def test_a_group_that_is_made_anew_on_an_idle_topic_gets_nothing_that_was_forgot
     assert consume(bench) == once
 
 
-def test_a_stream_of_which_no_batch_is_left_is_trimmed(bench: Bench) -> None:
+def test_a_stream_of_which_no_batch_is_left_is_trimmed(bench: RelayHarness) -> None:
     """What is in it was replayed, or stays in streams for longer than in the outbox."""
     once = old_and_applied(bench, 40)
     publish_again(bench)
@@ -339,7 +339,7 @@ def test_a_stream_of_which_no_batch_is_left_is_trimmed(bench: Bench) -> None:
     assert bench.length() == 0
 
 
-def test_while_a_stream_is_not_trimmed_its_consumers_remember(bench: Bench) -> None:
+def test_while_a_stream_is_not_trimmed_its_consumers_remember(bench: RelayHarness) -> None:
     """A group is missing for which everything is acknowledged: entries stay, and the outbox drops their events."""
     transport = bench.transport()
     transport.open("lost", [TOPIC])
@@ -367,7 +367,7 @@ def test_while_a_stream_is_not_trimmed_its_consumers_remember(bench: Bench) -> N
 
 
 @pytest.mark.parametrize("kept", [0, 1])
-def test_while_one_lane_is_not_trimmed_its_consumers_remember(bench: Bench, kept: int) -> None:
+def test_while_one_lane_is_not_trimmed_its_consumers_remember(bench: RelayHarness, kept: int) -> None:
     """A node of a cluster has lost a group that is away: the topic's other lane is trimmed as ever."""
     lanes: dict[str, Any] = {"lanes": {TOPIC: 2}}
     names, transport = streams_of(TOPIC, 2), bench.transport()
@@ -396,7 +396,7 @@ def test_while_one_lane_is_not_trimmed_its_consumers_remember(bench: Bench, kept
     assert consume(bench, **lanes) == once
 
 
-def test_while_a_stream_cannot_be_looked_at_its_consumers_remember(bench: Bench) -> None:
+def test_while_a_stream_cannot_be_looked_at_its_consumers_remember(bench: RelayHarness) -> None:
     """As without the right to trim it; a relay had trimmed it before."""
 
     right = True
@@ -431,7 +431,7 @@ def test_while_a_stream_cannot_be_looked_at_its_consumers_remember(bench: Bench)
 @pytest.mark.parametrize("busy", [True, False])
 @pytest.mark.parametrize("name", [b"no\ngroup", b"late"])
 def test_while_a_group_keeps_what_the_outbox_has_dropped_others_remember_it(
-    bench: Bench, name: bytes, busy: bool
+    bench: RelayHarness, name: bytes, busy: bool
 ) -> None:
     """A stranger's, which is not declared; or one that is made anew, and had acknowledged it all."""
     once = old_and_applied(bench, 40)
@@ -456,7 +456,7 @@ def test_while_a_group_keeps_what_the_outbox_has_dropped_others_remember_it(
     assert consume(bench) == once
 
 
-def test_a_group_whose_name_is_no_text_is_in_nobodys_way(bench: Bench) -> None:
+def test_a_group_whose_name_is_no_text_is_in_nobodys_way(bench: RelayHarness) -> None:
     old_and_applied(bench, 40)
     bench.redis.xgroup_create(bench.key(), b"\xff", "$")
     relay(bench)
@@ -464,7 +464,7 @@ def test_a_group_whose_name_is_no_text_is_in_nobodys_way(bench: Bench) -> None:
     assert bench.length() == 0, "it has acknowledged all"
 
 
-def test_the_ledger_must_remember_for_as_long_as_an_entry_may_stay_after_a_replay(bench: Bench) -> None:
+def test_the_ledger_must_remember_for_as_long_as_an_entry_may_stay_after_a_replay(bench: RelayHarness) -> None:
     bench.write(1)
     relay(bench, retention_seconds=7 * DAY, stream_keep_seconds=5 * DAY)
     info = bench.transport().info(TOPIC)
@@ -478,11 +478,11 @@ def test_the_ledger_must_remember_for_as_long_as_an_entry_may_stay_after_a_repla
 # --- dead letters --------------------------------------------------------------------------------------------------------
 
 
-def letters(bench: Bench) -> list[str]:
+def letters(bench: RelayHarness) -> list[str]:
     return [row[0] for row in bench.db.execute("SELECT stream_id FROM public.dead_letters ORDER BY id")]
 
 
-def put_aside(bench: Bench, receipt: str, days: float, consumer: str = "ledger") -> None:
+def put_aside(bench: RelayHarness, receipt: str, days: float, consumer: str = "ledger") -> None:
     bench.db.execute(
         "INSERT INTO public.dead_letters (consumer, stream, stream_id, reason, error, fields, created_at) "
         "VALUES (%s, %s, %s, 'undecodable', '', '{}', now() - %s * interval '1 day')",
@@ -490,7 +490,7 @@ def put_aside(bench: Bench, receipt: str, days: float, consumer: str = "ledger")
     )
 
 
-def test_dead_letters_are_kept_for_ever_or_as_long_as_is_set(bench: Bench) -> None:
+def test_dead_letters_are_kept_for_ever_or_as_long_as_is_set(bench: RelayHarness) -> None:
     relay(bench)
     bench.write(20)
     relay(bench)
@@ -514,7 +514,7 @@ def test_dead_letters_are_kept_for_ever_or_as_long_as_is_set(bench: Bench) -> No
     worker.close()
 
 
-def test_a_dead_letter_goes_no_sooner_than_its_ledger_row_may(bench: Bench) -> None:
+def test_a_dead_letter_goes_no_sooner_than_its_ledger_row_may(bench: RelayHarness) -> None:
     """A group lags, so that the outbox still has events of then, and the ledger remembers them."""
     bench.transport().open("silent", [TOPIC])
     old_and_applied(bench, 120)
@@ -529,7 +529,7 @@ def test_a_dead_letter_goes_no_sooner_than_its_ledger_row_may(bench: Bench) -> N
 
 
 def test_a_consumer_that_is_gone_for_good_is_forgotten_by_command_only(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gone = Consumer("gone", topics=[TOPIC])
     gone.ignore("credited")
@@ -569,7 +569,7 @@ def test_a_consumer_that_is_gone_for_good_is_forgotten_by_command_only(
 # --- a consumer that is refused, and neighbours --------------------------------------------------------------------------
 
 
-def test_a_consumer_that_is_refused_has_forgotten_nothing(bench: Bench) -> None:
+def test_a_consumer_that_is_refused_has_forgotten_nothing(bench: RelayHarness) -> None:
     once = old_and_applied(bench, 3)
     bench.db.execute("""
         INSERT INTO public.entity_versions (consumer, topic, type, key, version, updated_at)
@@ -586,7 +586,7 @@ def test_a_consumer_that_is_refused_has_forgotten_nothing(bench: Bench) -> None:
     assert consume(bench) == once
 
 
-def test_a_consumer_of_several_lanes_is_refused_by_what_any_of_them_says(bench: Bench) -> None:
+def test_a_consumer_of_several_lanes_is_refused_by_what_any_of_them_says(bench: RelayHarness) -> None:
     """Nothing has been published to the first lane yet."""
     bench.transport().leave([f"{TOPIC}:2"], 7 * DAY, int(time.time()))
     with pytest.raises(SettingsError, match="CONSUMER_LEDGER_RETENTION_DAYS is 1"):
@@ -595,7 +595,7 @@ def test_a_consumer_of_several_lanes_is_refused_by_what_any_of_them_says(bench: 
 
 
 @pytest.mark.parametrize("topic", ["unborn", "other"])
-def test_a_neighbour_that_remembers_for_less_forgets_nothing_of_ours(bench: Bench, topic: str) -> None:
+def test_a_neighbour_that_remembers_for_less_forgets_nothing_of_ours(bench: RelayHarness, topic: str) -> None:
     """Its own topic is unborn, or of an outbox that keeps less."""
     once = old_and_applied(bench, 20)
     bench.db.execute("UPDATE public.consumer_retention SET outbox_since = NULL, before_since = NULL")
@@ -607,7 +607,7 @@ def test_a_neighbour_that_remembers_for_less_forgets_nothing_of_ours(bench: Benc
     assert consume(bench) == once
 
 
-def test_a_neighbour_forgets_nothing_that_our_outbox_keeps(bench: Bench) -> None:
+def test_a_neighbour_forgets_nothing_that_our_outbox_keeps(bench: RelayHarness) -> None:
     """While we are away, too, whose outbox it knows nothing of."""
     bench.transport().open("silent", [TOPIC])
     once = old_and_applied(bench, 40)
@@ -618,7 +618,7 @@ def test_a_neighbour_forgets_nothing_that_our_outbox_keeps(bench: Bench) -> None
     assert consume(bench) == once
 
 
-def test_partitions_are_as_wide_and_as_many_as_the_settings_say(bench: Bench) -> None:
+def test_partitions_are_as_wide_and_as_many_as_the_settings_say(bench: RelayHarness) -> None:
     relay(bench)
     consume(bench, ledger_partition_days=2, ledger_partitions_ahead=3)
     made = [found for found in Ledger("ledger").partitions(bench.db) if not found.default]
@@ -629,7 +629,7 @@ def test_partitions_are_as_wide_and_as_many_as_the_settings_say(bench: Bench) ->
 # --- old ids -------------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_processed_lately_under_an_old_id_is_remembered(bench: Bench) -> None:
+def test_what_was_processed_lately_under_an_old_id_is_remembered(bench: RelayHarness) -> None:
     event_id = aged_id(50)
     bench.write(id=event_id)
     relay(bench)
@@ -642,7 +642,7 @@ def test_what_was_processed_lately_under_an_old_id_is_remembered(bench: Bench) -
     assert Ledger("ledger").seconds_ahead(bench.db) > 7 * DAY, "and empty ones that are to come stay"
 
 
-def test_a_partition_that_is_held_holds_no_other(bench: Bench) -> None:
+def test_a_partition_that_is_held_holds_no_other(bench: RelayHarness) -> None:
     old = [make_partition(bench, first, first - 9) for first in (80, 70, 60)]
     some, now = Ledger("ledger"), Store().now(bench.db)
     for days, processed in ((75, "now"), (65, "2020-01-01"), (55, "now")):
@@ -656,13 +656,13 @@ def test_a_partition_that_is_held_holds_no_other(bench: Bench) -> None:
     assert [some.drop_partition(bench.db, later) for _ in range(3)] == [old[0], old[2], None]
 
 
-def test_a_partition_that_ends_after_what_may_be_forgotten_stays(bench: Bench) -> None:
+def test_a_partition_that_ends_after_what_may_be_forgotten_stays(bench: RelayHarness) -> None:
     name, some, now = make_partition(bench, 30, 10), Ledger("ledger"), Store().now(bench.db)
     assert some.drop_partition(bench.db, now - timedelta(days=11)) is None
     assert some.drop_partition(bench.db, now) == name
 
 
-def test_what_waits_is_not_forgotten_however_old(bench: Bench) -> None:
+def test_what_waits_is_not_forgotten_however_old(bench: RelayHarness) -> None:
     """Of a consumer that is away, say, while a neighbour forgets: its row in the ledger is what keeps it from a second effect."""
     held, _ = make_partition(bench, 80, 71), make_partition(bench, 70, 61)
     some, now, old = Ledger("ledger"), Store().now(bench.db), [aged_id(75), uuid.uuid4()]
@@ -689,7 +689,7 @@ def test_what_waits_is_not_forgotten_however_old(bench: Bench) -> None:
     assert some.drop_partition(bench.db, now) == held
 
 
-def test_looking_for_rows_processed_later_reads_pages_not_the_partition(bench: Bench) -> None:
+def test_looking_for_rows_processed_later_reads_pages_not_the_partition(bench: RelayHarness) -> None:
     name = make_partition(bench, 60, 40)
     bench.db.execute(f"""
         INSERT INTO public.{name} (consumer, event_id, processed_at)
@@ -709,7 +709,7 @@ def test_looking_for_rows_processed_later_reads_pages_not_the_partition(bench: B
     assert Ledger("ledger").drop_partition(bench.db, Store().now(bench.db)) == name
 
 
-def test_a_writer_into_an_old_partition_is_not_forgotten(bench: Bench) -> None:
+def test_a_writer_into_an_old_partition_is_not_forgotten(bench: RelayHarness) -> None:
     """His row is not visible yet when the partition is looked at, and is when it could go."""
     busy = make_partition(bench, 60, 50)
     some, now = Ledger("ledger"), Store().now(bench.db)
@@ -726,7 +726,7 @@ def test_a_writer_into_an_old_partition_is_not_forgotten(bench: Bench) -> None:
 
 
 def test_while_there_are_more_old_rows_they_are_not_left_for_a_minute(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("consumer.worker._DELETED", 10)
     monkeypatch.setattr("consumer.worker._MORE_SECONDS", 0.0)

@@ -25,17 +25,17 @@ from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.errors import SettingsError
 from outbox.postgres import schema
 from tests.support import forkserver
-from tests.support.relay_harness import ROOT, TABLES, TOPIC, Bench, drain, ledger
+from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, drain, ledger
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         made.db.execute(TABLES)
         yield made
 
 
-def settings(bench: Bench, **options: Any) -> ConsumerSettings:
+def settings(bench: RelayHarness, **options: Any) -> ConsumerSettings:
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     return ConsumerSettings(**(given | {"block_seconds": 0.01} | options))
 
@@ -44,13 +44,13 @@ def named(findings: list[Finding], code: str) -> list[Finding]:
     return [finding for finding in findings if finding.code == code]
 
 
-def seen(bench: Bench, code: str, **options: Any) -> Finding:
+def seen(bench: RelayHarness, code: str, **options: Any) -> Finding:
     (found,) = named(examine(ledger, settings(bench, **options)), code)
     assert found.level == "ok" or found.do
     return found
 
 
-def consume(bench: Bench, **options: Any) -> None:
+def consume(bench: RelayHarness, **options: Any) -> None:
     worker = Worker(ledger, settings(bench, **options))
     worker.run_once()
     worker.close()
@@ -65,7 +65,7 @@ def test_where_all_is_well_nothing_is_complained_of(
     )
     for branch in ("outbox", "consumer"):
         schema.upgrade(database.url, branch)  # type: ignore[arg-type]
-    with Bench(database.url, server.url) as bench:
+    with RelayHarness(database.url, server.url) as bench:
         bench.db.execute(TABLES)
         environment = os.environ | {"DATABASE_URL": database.url, "REDIS_URL": server.url}
 
@@ -98,7 +98,7 @@ def test_servers_that_are_down_are_findings() -> None:
     assert found == [("database-unavailable", "error"), ("redis-unavailable", "error")]
 
 
-def test_a_role_without_rights(bench: Bench) -> None:
+def test_a_role_without_rights(bench: RelayHarness) -> None:
     role, info = f"r{bench.prefix[:-1]}", bench.db.info
     url = f"postgresql://{role}@{info.host}:{info.port}/{info.dbname}"
     bench.db.execute(f"CREATE ROLE {role} LOGIN")
@@ -137,14 +137,14 @@ def test_a_role_without_rights(bench: Bench) -> None:
         bench.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_partitions_of_the_ledger(bench: Bench) -> None:
+def test_partitions_of_the_ledger(bench: RelayHarness) -> None:
     assert seen(bench, "ledger-partitions").level == "warning"
     consume(bench)
     assert seen(bench, "ledger-partitions").level == "ok"
     assert seen(bench, "ledger-partitions", ledger_partition_days=365).level == "warning"
 
 
-def test_whom_the_ledger_remembers_for(bench: Bench) -> None:
+def test_whom_the_ledger_remembers_for(bench: RelayHarness) -> None:
     assert seen(bench, "ledger-keeps").what.startswith("the ledger forgets nothing yet")
     consume(bench, ledger_retention_days=40)
     assert seen(bench, "ledger-keeps").what == "the ledger remembers what was processed in the last 40 days"
@@ -159,7 +159,7 @@ def test_whom_the_ledger_remembers_for(bench: Bench) -> None:
     assert "outbox drop-group ledger, then consumer forget ledger." in found.do
 
 
-def test_dead_letters_are_counted_by_reason(bench: Bench) -> None:
+def test_dead_letters_are_counted_by_reason(bench: RelayHarness) -> None:
     assert seen(bench, "dead-letters").level == "ok"
     bench.db.execute(
         "INSERT INTO public.dead_letters (consumer, stream, stream_id, reason, error, fields) "
@@ -178,7 +178,7 @@ def test_dead_letters_are_counted_by_reason(bench: Bench) -> None:
     assert (found.level, "paused: 3 dead letters within 60 s" in found.what) == ("warning", True)
 
 
-def test_events_that_wait_are_told_and_warned_of_when_they_are_many_late_or_old(bench: Bench) -> None:
+def test_events_that_wait_are_told_and_warned_of_when_they_are_many_late_or_old(bench: RelayHarness) -> None:
     assert seen(bench, "waiting-events").what == "no event waits for another try"
 
     def wait(number: int, reason: str = "failed", failed: int = 0, due: int = -60) -> Finding:
@@ -206,7 +206,7 @@ def test_events_that_wait_are_told_and_warned_of_when_they_are_many_late_or_old(
     assert "one has been due for 6 min, and nobody has come to it" in wait(1, due=6).what
 
 
-def test_groups_and_what_the_relay_left(bench: Bench) -> None:
+def test_groups_and_what_the_relay_left(bench: RelayHarness) -> None:
     assert seen(bench, "group-missing").level == "warning"
     assert seen(bench, "relay-missing").level == "warning"
     bench.write(1)
@@ -234,7 +234,7 @@ def test_groups_and_what_the_relay_left(bench: Bench) -> None:
     assert seen(bench, "stream-unusable").level == "error"
 
 
-def test_a_topic_of_several_lanes(bench: Bench) -> None:
+def test_a_topic_of_several_lanes(bench: RelayHarness) -> None:
     bench.write(1, key="A")
     drain(bench.relay(lanes={TOPIC: 3}))
     assert not bench.redis.exists(bench.key(f"{TOPIC}:0")), "the first lane is empty yet"
@@ -246,9 +246,9 @@ def test_a_topic_of_several_lanes(bench: Bench) -> None:
     assert len(named(examine(ledger, settings(bench, lanes={TOPIC: 3})), "group-missing")) == 3
 
 
-def test_what_the_redis_user_may_not_do(bench: Bench, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_what_the_redis_user_may_not_do(bench: RelayHarness, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
-    with Bench(bench.database_url, server.url) as there:
+    with RelayHarness(bench.database_url, server.url) as there:
         rights = (
             "~*",
             "+eval",
@@ -278,7 +278,7 @@ def test_what_the_redis_user_may_not_do(bench: Bench, own_valkey: Callable[..., 
         assert f"on stream {TOPIC}:0, {TOPIC}:1, {TOPIC}:2 and 6 more" in found.what
 
 
-def test_a_limit_for_idle_transactions_that_handlers_may_meet(bench: Bench) -> None:
+def test_a_limit_for_idle_transactions_that_handlers_may_meet(bench: RelayHarness) -> None:
     assert seen(bench, "idle-limit").level == "ok"
 
     def limited(milliseconds: int) -> Finding:
@@ -292,7 +292,7 @@ def test_a_limit_for_idle_transactions_that_handlers_may_meet(bench: Bench) -> N
 
 
 @pytest.mark.parametrize("keeps", [True, False], ids=["keeps them", "hands names on"])
-def test_prepared_statements_through_a_pooler(bench: Bench, keeps: bool) -> None:
+def test_prepared_statements_through_a_pooler(bench: RelayHarness, keeps: bool) -> None:
     """A pooler that keeps prepared statements gives them names of its own; `tests/faults/test_pooler.py` has a real one."""
     pooler = SimpleNamespace(
         execute=bench.db.execute, info=SimpleNamespace(backend_pid=bench.db.info.backend_pid + 1),

@@ -27,17 +27,17 @@ from outbox.store import Store
 from outbox.transport.base import side_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
-from tests.support.relay_harness import TOPIC, Bench, drain, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
-def compared(bench: Bench, grace: float = 0) -> Report:
+def compared(bench: RelayHarness, grace: float = 0) -> Report:
     with bench.connect() as outbox, bench.connect() as other:
         now = Store().now(outbox)
         return reconcile(ledger, outbox, other, since=now - timedelta(days=1), now=now, grace=timedelta(seconds=grace))
@@ -52,7 +52,7 @@ def shown(report: Report) -> tuple[int, int, list[str], list[str], list[str]]:
 
 
 def command(
-    bench: Bench, *arguments: str, program: Sequence[str] = ("-m", "consumer"), **environment: str
+    bench: RelayHarness, *arguments: str, program: Sequence[str] = ("-m", "consumer"), **environment: str
 ) -> subprocess.CompletedProcess[str]:
     addresses = {
         "DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix
@@ -63,7 +63,7 @@ def command(
     )  # fmt: skip
 
 
-def test_nothing_differs_where_everything_was_applied(bench: Bench) -> None:
+def test_nothing_differs_where_everything_was_applied(bench: RelayHarness) -> None:
     bench.write(50)
     bench.write(3, topic="other")
     drain(bench.relay())
@@ -72,7 +72,7 @@ def test_nothing_differs_where_everything_was_applied(bench: Bench) -> None:
     assert shown(compared(bench)) == (50, 0, [], [], [])
 
 
-def test_missing_late_extra_and_dead(bench: Bench) -> None:
+def test_missing_late_extra_and_dead(bench: RelayHarness) -> None:
     ids = bench.write(100)
     drain(bench.relay())
     bench.consume()
@@ -85,7 +85,7 @@ def test_missing_late_extra_and_dead(bench: Bench) -> None:
     assert shown(compared(bench, grace=3600)) == (100, 1, [], lost, [str(stranger)])
 
 
-def test_what_waits_for_another_try_is_neither_missing_nor_dead(bench: Bench) -> None:
+def test_what_waits_for_another_try_is_neither_missing_nor_dead(bench: RelayHarness) -> None:
     ids = bench.write(10)
     drain(bench.relay())
     bench.consume()
@@ -100,7 +100,7 @@ def test_what_waits_for_another_try_is_neither_missing_nor_dead(bench: Bench) ->
 
 
 def test_what_was_recorded_before_and_processed_after_is_not_extra(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench.write(5)
     bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '3 days'")
@@ -115,7 +115,7 @@ def test_what_was_recorded_before_and_processed_after_is_not_extra(
     assert shown(compared(bench)) == (0, 0, [], [], strangers)
 
 
-def test_what_the_outbox_has_dropped_is_not_extra(bench: Bench) -> None:
+def test_what_the_outbox_has_dropped_is_not_extra(bench: RelayHarness) -> None:
     """Neither what was applied just before, nor what was recorded long before it was applied."""
     before, late = bench.write(3), bench.write(2)
     kept = bench.write(2)
@@ -141,12 +141,12 @@ def test_what_the_outbox_has_dropped_is_not_extra(bench: Bench) -> None:
 
 
 def test_the_command_repairs_for_this_consumer_alone_across_two_databases(
-    bench: Bench, empty_database_url: str
+    bench: RelayHarness, empty_database_url: str
 ) -> None:
     ids = bench.write(30)
     drain(bench.relay())
     schemas.upgrade(empty_database_url, "consumer")
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as theirs:
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as theirs:
         theirs.consume()
         theirs.db.execute("DELETE FROM public.processed_messages WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
         theirs.db.execute("DELETE FROM public.effects WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
@@ -163,7 +163,7 @@ def test_the_command_repairs_for_this_consumer_alone_across_two_databases(
         assert json.loads(clean.stdout)["compared"] == 30
 
 
-def test_json_has_every_id(bench: Bench) -> None:
+def test_json_has_every_id(bench: RelayHarness) -> None:
     bench.make_tables()
     ids = bench.write(120)
     assert command(bench, "--days", "1000000").returncode == 2, "there is no such date"
@@ -176,7 +176,7 @@ def test_json_has_every_id(bench: Bench) -> None:
     assert (found["missing"], found["late"]) == ([], sorted(ids))
 
 
-def test_a_repair_that_is_stopped_is_run_again(bench: Bench) -> None:
+def test_a_repair_that_is_stopped_is_run_again(bench: RelayHarness) -> None:
     """What has come meanwhile is no longer missing."""
     ids = bench.write(500)
     drain(bench.relay())
@@ -206,7 +206,7 @@ def test_repairs_at_once_while_redis_forgets_and_a_consumer_runs(
 ) -> None:
     """Nothing twice, nothing lost: they are run until nothing is missing."""
     server = own_valkey()
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         ids = bench.write(1000)
         bench.make_tables()
         assert drain(bench.relay()).published == 1000
@@ -251,7 +251,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_million_events_need_little_memory_and_any_number_is_repaired(bench: Bench) -> None:
+def test_a_million_events_need_little_memory_and_any_number_is_repaired(bench: RelayHarness) -> None:
     """Counts are exact, and so are the ids: 150,000 missing, 120,000 late, 110,000 extra."""
     bench.db.execute("DROP INDEX public.outbox_xid")  # only relays need it, and it takes long to fill
     bench.db.execute("""
@@ -283,7 +283,7 @@ def test_a_million_events_need_little_memory_and_any_number_is_repaired(bench: B
 # --- the ledger's retention ----------------------------------------------------------------------------------------------
 
 
-def test_o_59_a_ledger_that_remembers_for_less_than_the_outbox_keeps_is_refused(bench: Bench) -> None:
+def test_o_59_a_ledger_that_remembers_for_less_than_the_outbox_keeps_is_refused(bench: RelayHarness) -> None:
     bench.write(1)
     drain(bench.relay(retention_seconds=10 * 86_400))
     settings = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
@@ -330,7 +330,7 @@ def test_old_partitions_of_the_ledger_go_and_other_old_rows_little_by_little(dat
         assert some.drop_partition(connection, later) == names[1]
 
 
-def test_versions_of_keys_that_stand_still_are_forgotten(bench: Bench) -> None:
+def test_versions_of_keys_that_stand_still_are_forgotten(bench: RelayHarness) -> None:
     bench.db.execute("""
         INSERT INTO public.entity_versions (consumer, topic, type, key, version, updated_at)
         VALUES ('ledger', 't', 't', 'old', 1, now() - interval '40 days'), ('ledger', 't', 't', 'new', 1, now())

@@ -31,14 +31,14 @@ from consumer.operations.dead_letters import choose, discard, requeue
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from tests.support import forkserver
-from tests.support.relay_harness import ROOT, TABLES, TOPIC, Bench, drain, note
+from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, drain, note
 from tests.support.time_zones import process_time_zone as process_time_zone
 from tests.support.waiting import eventually
 
 NAME = "shop"
 
 
-class Shop(Bench):
+class Shop(RelayHarness):
     """A consumer whose handler fails until it is mended, and an operator."""
 
     broken = True

@@ -37,7 +37,7 @@ from consumer.processing.invocation import Invocation, close_thread
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import OVERDUE, Processor
 from consumer.processing.transactions import driver_connection
-from consumer.runtime.threads import Crew
+from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from consumer.worker.shared_state import notes
 from outbox import Event, record_async
@@ -47,8 +47,8 @@ from outbox.postgres import schema as schemas
 from outbox.transport import Delivery
 from tests.support.paths import ROOT
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import Bench, drain
-from tests.support.waiting import eventually, lasting
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually, fault_seconds
 
 Called = Callable[..., None]
 
@@ -825,7 +825,7 @@ def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
 ) -> None:
     """Of every kind, in four threads behind a delay: by time-outs, and workers that are stopped in the middle. They are tried again until they are done, and then five events take effect as if nothing had been."""
     chance, started, out_of_step = random.Random(80), list[uuid.UUID](), list[str]()
-    delay, number = lasting(0.01, 0.1), round(lasting(120, 300))
+    delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(120, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
     limit = {"timeout_seconds": 15 * delay}
 
@@ -864,7 +864,7 @@ def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
             await asyncio.sleep(0)
         (await session.get_one(Account, event.key, with_for_update=True)).balance += event.payload
 
-    with Bench(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
+    with RelayHarness(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
         proxy.delay_seconds = delay
         bench.db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance integer)")
         bench.db.execute("INSERT INTO accounts SELECT 'k' || i, 0 FROM generate_series(0, 19) i UNION VALUES ('A', 0)")
@@ -891,7 +891,7 @@ def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
             )
 
         for last in (number // 3, 2 * number // 3, number):  # twice it is stopped in the middle
-            crew = Crew(consumer, settings, notes(4))
+            crew = WorkerPool(consumer, settings, notes(4))
             thread = threading.Thread(target=crew.run)
             thread.start()
             try:
@@ -921,6 +921,6 @@ def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
         assert bench.dead() == 0
 
 
-def held(crew: Crew) -> int:
+def held(crew: WorkerPool) -> int:
     """How many connections are out of their pools."""
     return sum(worker._engine.pool.checkedout() for worker in crew._workers)  # type: ignore[attr-defined]

@@ -39,7 +39,7 @@ from outbox.postgres import schema as schemas
 from outbox.telemetry import Claimed, Measurement
 from outbox.transport import Delivery, MemoryTransport
 from tests.support.catalog import existing_partitions
-from tests.support.waiting import eventually, has_counted
+from tests.support.waiting import eventually, flush_statistics
 from tests.support.wallet import (
     APPLIED,
     DEAD,
@@ -677,7 +677,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
         connection.execute("ANALYZE public.processed_messages")
 
     def scans() -> Any:
-        has_counted(database.connection)  # of what this connection itself has read
+        flush_statistics(database.connection)  # of what this connection itself has read
         database.connection.execute("SELECT pg_stat_clear_snapshot()")
         return database.one(
             "SELECT sum(seq_scan), sum(seq_tup_read), sum(idx_scan) FROM pg_stat_user_tables "
@@ -694,7 +694,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
                 absent = {uuid.uuid4() for _ in range(200)}
                 assert stored_outcomes(ledger, connection, [*present, *absent]).keys() == present
                 assert ledger.claim(connection, present | absent) == absent
-            has_counted(connection)
+            flush_statistics(connection)
             connection.execute("SELECT 1")
             after = scans()
         # A lookup without the key reads all of it. Scans of a small part were counted once, and it is not known whose they were.

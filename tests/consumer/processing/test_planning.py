@@ -3,7 +3,7 @@
 import random
 
 from consumer import Consumer
-from consumer.processing.outcomes import Limits, decode
+from consumer.processing.outcomes import ProcessingLimits, decode
 from consumer.processing.planning import plan
 from tests.support.bank import delivery
 
@@ -14,7 +14,7 @@ CONSUMER.on_batch("batch2")(lambda events, session: None)
 
 
 def item(kind, key):
-    return decode(delivery(kind, key=key), CONSUMER, Limits())
+    return decode(delivery(kind, key=key), CONSUMER, ProcessingLimits())
 
 
 def test_plan_runs_every_item_once_and_keeps_the_order_of_each_key():

@@ -23,9 +23,9 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Reject, Retry
-from consumer.ledger import Ledger, Operations, Selection, Waiting
+from consumer.ledger import LeasedRetry, Ledger, Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
-from consumer.processing.outcomes import Limits, Outcome
+from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -578,7 +578,7 @@ def test_next_waits_for_one_that_fails(database: Database, engine: sqlalchemy.En
 
 
 def test_a_gap_that_does_not_close_ends_in_dead_letters(database: Database, engine: sqlalchemy.Engine) -> None:
-    processor = Processor(sequence(Steps()), engine, limits=Limits(gap_seconds=0.2))
+    processor = Processor(sequence(Steps()), engine, limits=ProcessingLimits(gap_seconds=0.2))
     assert processor.process(deliveries(step(1), step(3))) == [APPLIED, PARKED]
     leased = eventually(lambda: processor.due(60, 10)[0])
     assert processor.process(leased) == [DEAD]
@@ -588,7 +588,7 @@ def test_a_gap_that_does_not_close_ends_in_dead_letters(database: Database, engi
 
 def test_a_gap_that_others_leave_does_not_keep_waiting_longer(database: Database, engine: sqlalchemy.Engine) -> None:
     """Woken in vain, an event waits until its own time is over, not from then on again."""
-    processor = Processor(sequence(Steps()), engine, limits=Limits(gap_seconds=600))
+    processor = Processor(sequence(Steps()), engine, limits=ProcessingLimits(gap_seconds=600))
     assert processor.process(deliveries(step(9))) == [PARKED]
     before = database.one("SELECT give_up_at, next_attempt_at FROM public.message_failures")
     assert again(processor, database) == [PARKED]
@@ -876,7 +876,7 @@ def test_o_62_an_event_that_was_delivered_too_often_is_put_aside(database: Datab
 
 def test_o_62_also_when_it_dies_while_it_is_tried_again(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = Broken(ValueError())
-    processor = Processor(fails(handler), engine, limits=Limits(max_deliveries=3))
+    processor = Processor(fails(handler), engine, limits=ProcessingLimits(max_deliveries=3))
     processor.process(deliveries(entry("bad"), entry("bad")))
     database.let_go()
     assert len(processor.due(0, 10)[0]) == 2  # and the process ends
@@ -891,7 +891,7 @@ def test_o_62_also_when_it_dies_while_it_is_tried_again(database: Database, engi
 
 
 def test_o_62_who_knows_which_event_it_was_says_so(database: Database, engine: sqlalchemy.Engine) -> None:
-    processor = Processor(wallet(), engine, limits=Limits(max_deliveries=3))
+    processor = Processor(wallet(), engine, limits=ProcessingLimits(max_deliveries=3))
     fields = entry()
     assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is RETRY
     assert failing(database) == ("failed", 0, 1, 1)
@@ -899,7 +899,7 @@ def test_o_62_who_knows_which_event_it_was_says_so(database: Database, engine: s
     for starts in (2, 3):
         database.let_go()
         ((leased,), _) = processor.due(60, 10)
-        assert isinstance(leased, Waiting)
+        assert isinstance(leased, LeasedRetry)
         assert leased.starts == starts
         assert processor.died(leased).outcome is (RETRY if starts == 2 else DEAD)
     assert database.dead == ["process_died"]
@@ -917,7 +917,7 @@ def test_an_event_that_loses_its_connection_does_so_no_more_than_it_may_be_deliv
         session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
 
     retry = Retry(attempts=100, retry_on=(sqlalchemy.exc.DBAPIError,))  # neither says anything about it
-    processor = Processor(fails(handler, retry), engine, limits=Limits(max_deliveries=3))
+    processor = Processor(fails(handler, retry), engine, limits=ProcessingLimits(max_deliveries=3))
     assert processor.process(deliveries(entry(), entry("bad"), entry())) == [APPLIED, RETRY, APPLIED]
     assert failing(database) == ("failed", 0, 1, 1)
     said = database.one("SELECT error_class, error FROM public.message_failures")

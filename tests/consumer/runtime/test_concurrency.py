@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.consumer_harness import KEY, QueueSite, Site, both
+from tests.support.consumer_harness import KEY, ConsumerHarness, QueueHarness, both
 from tests.support.probing import free_port, health
 from tests.support.process_tree import HANDLERS, children, effects, send, wide, working
 from tests.support.process_tree import site as site
@@ -30,11 +30,11 @@ def orphan(event, connection):
 DEADLY = ("exit", "kill", "crash")
 
 
-def starts(site: Site) -> Counter[str]:
+def starts(site: ConsumerHarness) -> Counter[str]:
     return Counter(line.split()[0] for line in site.starts.read_text().splitlines())
 
 
-def letters(site: Site) -> dict[str, tuple[str, str]]:
+def letters(site: ConsumerHarness) -> dict[str, tuple[str, str]]:
     with site.connect() as connection:
         rows = connection.execute("SELECT event_id::text, reason, error FROM public.dead_letters").fetchall()
     return {event_id: (reason, error) for event_id, reason, error in rows}
@@ -47,7 +47,7 @@ def gone(pid: int) -> bool:
         return True
 
 
-def fresh_are_handled_within(site: Site, seconds: float, while_: Callable[[], bool], after: int = 1) -> None:
+def fresh_are_handled_within(site: ConsumerHarness, seconds: float, while_: Callable[[], bool], after: int = 1) -> None:
     """One event after the other, until something is over, which must be so within two minutes. How soon those `after` which they come
     are done is up to the machine."""
     eventually(lambda: len(effects(site)) >= after, 60, site.output()[-3000:])
@@ -72,7 +72,7 @@ def fresh_are_handled_within(site: Site, seconds: float, while_: Callable[[], bo
     ids=["processes", "and threads", "jobs"],
     indirect=["site"],
 )
-def test_o_62_what_ends_its_process_is_started_five_times(site: Site, options: tuple[str, ...]) -> None:
+def test_o_62_what_ends_its_process_is_started_five_times(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     """Claims last for ten minutes, so whatever is done again is handed on by those who know."""
     good = send(site, *["credited"] * 40)
     bad = send(site, *DEADLY)
@@ -95,13 +95,13 @@ def test_o_62_what_ends_its_process_is_started_five_times(site: Site, options: t
     assert set(applied.values()) == {1}
     assert set(good) <= set(applied)
     assert site.state()[3] == len(applied)
-    if isinstance(site, QueueSite):
+    if isinstance(site, QueueHarness):
         assert {site.lists.job("accounts", uuid.UUID(job)).status for job in bad} == {"failed"}  # type: ignore[union-attr]
 
 
 @pytest.mark.long
 @both
-def test_o_62_with_a_supervisor_of_its_own(site: Site) -> None:
+def test_o_62_with_a_supervisor_of_its_own(site: ConsumerHarness) -> None:
     """``while true``: nobody knows what it was but Redis, which counts; those delivered with it twice run alone, too."""
     good, bad = send(site, *["credited"] * 20), send(site, "exit")
     good += send(site, *["credited"] * 20)
@@ -131,7 +131,7 @@ def test_o_62_with_a_supervisor_of_its_own(site: Site) -> None:
     assert set(good) <= set(applied)
 
 
-def test_one_of_a_batch_handler_that_ends_the_process_is_found(site: Site) -> None:
+def test_one_of_a_batch_handler_that_ends_the_process_is_found(site: ConsumerHarness) -> None:
     good = send(site, *["counted"] * 30, data="null")
     (bad,) = send(site, "counted", data='"deadly"')
     good += send(site, *["counted"] * 30, data="null")
@@ -143,7 +143,7 @@ def test_one_of_a_batch_handler_that_ends_the_process_is_found(site: Site) -> No
 
 
 @pytest.mark.long
-def test_whoever_is_killed_from_outside_takes_nobody_along(site: Site) -> None:
+def test_whoever_is_killed_from_outside_takes_nobody_along(site: ConsumerHarness) -> None:
     """Children are killed -9 at random while they work: what they were at runs again, and nothing is put aside."""
     parent = wide(site, "--processes", "2")
     good = send(site, *["credited"] * 3000)
@@ -163,7 +163,7 @@ def test_whoever_is_killed_from_outside_takes_nobody_along(site: Site) -> None:
 # --- parent and children -----------------------------------------------------------------------------------------------------
 
 
-def test_sigterm_ends_them_all(site: Site) -> None:
+def test_sigterm_ends_them_all(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "3")
     pids = working(site, 3)
     assert set(children(parent)) >= pids
@@ -176,7 +176,7 @@ def test_sigterm_ends_them_all(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_each_signal_is_heard_whenever_it_comes(site: Site) -> None:
+def test_each_signal_is_heard_whenever_it_comes(site: ConsumerHarness) -> None:
     """While the parent forks, while a child has no ways with signals yet, and later."""
     for number in range(5):
         parent = wide(site, "--processes", "3")
@@ -189,7 +189,7 @@ def test_each_signal_is_heard_whenever_it_comes(site: Site) -> None:
             parent.kill()
 
 
-def test_a_handler_that_does_not_end_is_the_worst(site: Site) -> None:
+def test_a_handler_that_does_not_end_is_the_worst(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "2", CONSUMER_DRAIN_SECONDS="0.3")
     working(site, 2)
     (event,) = send(site, "hang")
@@ -199,7 +199,7 @@ def test_a_handler_that_does_not_end_is_the_worst(site: Site) -> None:
     assert site.redis.xpending_range(KEY, "ledger", "-", "+", 9)[0]["times_delivered"] == 0
 
 
-def test_a_second_signal_kills(site: Site) -> None:
+def test_a_second_signal_kills(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "2")
     pids = working(site, 2)
     (event,) = send(site, "hang")
@@ -211,7 +211,7 @@ def test_a_second_signal_kills(site: Site) -> None:
     assert all(map(gone, pids))
 
 
-def test_children_end_when_their_parent_is_killed(site: Site) -> None:
+def test_children_end_when_their_parent_is_killed(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "3")
     pids = working(site, 3)
     parent.kill()
@@ -221,7 +221,7 @@ def test_children_end_when_their_parent_is_killed(site: Site) -> None:
 
 
 @pytest.mark.parametrize("options", [("--processes", "3"), ("--threads", "3")], ids=lambda options: options[0][2:])
-def test_what_none_can_work_with_ends_them_all(site: Site, options: tuple[str, ...]) -> None:
+def test_what_none_can_work_with_ends_them_all(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     send(site, "credited")
     site.redis.hset("{accounts:0}:relay", "lanes", "4")
     started = wide(site, *options)
@@ -230,13 +230,13 @@ def test_what_none_can_work_with_ends_them_all(site: Site, options: tuple[str, .
     assert "takes its place" not in site.output()
 
 
-def test_a_module_that_does_not_load_is_said_once(site: Site) -> None:
+def test_a_module_that_does_not_load_is_said_once(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text("import nothing_of_the_kind")
     assert wide(site, "--processes", "3").wait(30) == 1
     assert site.output().count("error:") == 1
 
 
-def test_strict_starts_nobody_where_there_is_danger(site: Site) -> None:
+def test_strict_starts_nobody_where_there_is_danger(site: ConsumerHarness) -> None:
     site.redis.config_set("maxmemory-policy", "allkeys-lru")
     site.redis.config_set("maxmemory", "100mb")
     send(site, "credited")
@@ -245,7 +245,7 @@ def test_strict_starts_nobody_where_there_is_danger(site: Site) -> None:
     assert site.pending() <= 0
 
 
-def test_a_process_that_never_gets_on_is_not_replaced_without_pause(site: Site) -> None:
+def test_a_process_that_never_gets_on_is_not_replaced_without_pause(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text(
         HANDLERS + "\nwallet.handler = lambda kind: os._exit(9)\n"  # as soon as anything is delivered
     )
@@ -261,7 +261,7 @@ def test_a_process_that_never_gets_on_is_not_replaced_without_pause(site: Site) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [("--processes", "2"), ("--threads", "2")], ids=lambda options: options[0][2:])
-def test_o_84_health_is_the_slowest_ones(site: Site, options: tuple[str, ...]) -> None:
+def test_o_84_health_is_the_slowest_ones(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     port = free_port()
     wide(site, *options, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="3")
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))
@@ -275,7 +275,7 @@ def test_o_84_health_is_the_slowest_ones(site: Site, options: tuple[str, ...]) -
 
 
 @pytest.mark.long
-def test_as_process_1_of_a_container_it_reaps_orphans(site: Site) -> None:
+def test_as_process_1_of_a_container_it_reaps_orphans(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text(HANDLERS + ORPHAN)
     alone = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
     try:

@@ -26,7 +26,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
 from tests.support.cluster import Cluster
-from tests.support.consumer_harness import Site
+from tests.support.consumer_harness import ConsumerHarness
 from tests.support.paths import ROOT
 from tests.support.process_tree import children, send, wide, working
 from tests.support.process_tree import site as site
@@ -220,7 +220,7 @@ def test_o_82_a_relay_that_has_begun_before_a_fork_is_refused_and_the_parents_go
     fresh.close()
 
 
-def test_o_82_watched_processes_share_nothing(site: Site) -> None:
+def test_o_82_watched_processes_share_nothing(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
     working(site, 3)
     with site.connect() as connection:

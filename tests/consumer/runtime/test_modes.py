@@ -14,7 +14,7 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from tests.support.cluster import Cluster
-from tests.support.consumer_harness import QueueSite, Site
+from tests.support.consumer_harness import ConsumerHarness, QueueHarness
 from tests.support.process_tree import children, effects, send
 from tests.support.sentinels import Watched
 from tests.support.waiting import eventually
@@ -81,14 +81,16 @@ MODES = [
 
 
 @pytest.fixture
-def places(database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> Iterator[Callable[..., Site]]:
+def places(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
+) -> Iterator[Callable[..., ConsumerHarness]]:
     with ExitStack() as stack:
 
-        def place(where: str, kind: type[Site] = Site) -> Site:
+        def place(where: str, kind: type[ConsumerHarness] = ConsumerHarness) -> ConsumerHarness:
             if where == "one server":
                 return kind(database_url, own_valkey().url, tmp_path, stack)
             there = stack.enter_context(Cluster(3, replicas=False) if where == "cluster" else Watched())
-            site = Site(
+            site = ConsumerHarness(
                 database_url, there.nodes[0].url if isinstance(there, Cluster) else there.primary().url, tmp_path, stack
             )
             site.redis_url = there.url
@@ -102,9 +104,9 @@ def places(database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path:
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "width", "way", "where"), MODES, ids=["-".join(mode) for mode in MODES])
 def test_o_40_what_a_killed_one_had_is_taken_over(
-    places: Callable[..., Site], kind: str, width: str, way: str, where: str
+    places: Callable[..., ConsumerHarness], kind: str, width: str, way: str, where: str
 ) -> None:
-    site = places(where, QueueSite if way == "jobs" else Site)
+    site = places(where, QueueHarness if way == "jobs" else ConsumerHarness)
     (site.folder / "shop.py").write_text(HEAD + KINDS[kind])
     ids = send(site, *["credited"] * 5)
     options = ("consumer", "run", "shop:wallet", *WIDTHS[width])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from consumer.runtime.threads import Crew
+from consumer.runtime.threads import WorkerPool
 
 
 @pytest.mark.parametrize("method", ["hand_back_unstarted", "abandon"])
@@ -24,7 +24,7 @@ def test_a_worker_that_fails_or_hangs_keeps_no_other_from_handing_back(method: s
     def hang() -> None:
         assert others_are_done.wait(20)
 
-    crew = Crew.__new__(Crew)
+    crew = WorkerPool.__new__(WorkerPool)
     crew._workers = [Stub(fail), Stub(hang), Stub(others_are_done.set)]  # type: ignore[list-item]
     with pytest.raises(OSError, match="away"):
         getattr(crew, method)()

@@ -30,9 +30,9 @@ from outbox.cli import app
 from outbox.embedded import ValkeyServer
 from outbox.transport import MemoryTransport
 from pytest_outbox import missing
-from tests.support.consumer_harness import KEY, SITES, TOPIC, Process, QueueSite, Site, both, fields, job
+from tests.support.consumer_harness import KEY, SITES, TOPIC, ConsumerHarness, Process, QueueHarness, both, fields, job
 from tests.support.probing import free_port, health
-from tests.support.waiting import eventually, in_time, lasting, stops_within
+from tests.support.waiting import eventually, fault_seconds, in_time, stops_within
 
 #: Long enough for a busy machine to renew in time, three times.
 CLAIM_SECONDS = 2.0
@@ -41,7 +41,7 @@ CLAIM_SECONDS = 2.0
 @pytest.fixture
 def site(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Site]:
+) -> Iterator[ConsumerHarness]:
     kind = getattr(request, "param", "stream")
     with ExitStack() as stack:
         found = SITES[kind](database_url, own_valkey().url, tmp_path, stack)
@@ -51,12 +51,12 @@ def site(
         found.all_is_well()
 
 
-def started(site: Site) -> Counter[str]:
+def started(site: ConsumerHarness) -> Counter[str]:
     """How often the handler of each event was started."""
     return Counter(site.starts.read_text().split())
 
 
-def seconds_at(site: Site) -> float:
+def seconds_at(site: ConsumerHarness) -> float:
     """The server's clock, which claims end by."""
     seconds, micros = site.redis.time()
     return float(seconds + micros / 1e6)
@@ -90,12 +90,12 @@ async def credit(event, session):
     indirect=["site"],
 )
 def test_o_12_o_85_a_handler_that_takes_longer_than_a_claim_keeps_it(
-    site: Site, kind: str, handlers: str | None
+    site: ConsumerHarness, kind: str, handlers: str | None
 ) -> None:
     """Nobody even tries: he would find the ledger row locked, and not call the handler."""
     if handlers:
         (site.folder / "shop.py").write_text(handlers)
-    pace = {kind: str(lasting(2.5 * CLAIM_SECONDS, 10)), "CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS)}
+    pace = {kind: str(fault_seconds(2.5 * CLAIM_SECONDS, 10)), "CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS)}
     for _ in range(2):
         site.consumer(**pace)
     site.add(1)
@@ -108,12 +108,12 @@ def test_o_12_o_85_a_handler_that_takes_longer_than_a_claim_keeps_it(
 
 @pytest.mark.long
 @both
-def test_o_15_o_16_others_that_start_leave_alone_what_is_in_work(site: Site) -> None:
+def test_o_15_o_16_others_that_start_leave_alone_what_is_in_work(site: ConsumerHarness) -> None:
     """One has three in work; others start beside it, and again. Later one is killed, and nobody starts then."""
     gate = site.folder / "gate"
     claim = {"CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS), "GATE": str(gate)}
     first = site.consumer(CONSUMER_PROCESS_NAME="first", **claim)
-    if isinstance(site, QueueSite):
+    if isinstance(site, QueueHarness):
         several_at_hand(site, "first", gate, 3)
     else:
         site.add(3)
@@ -152,7 +152,7 @@ def test_o_15_o_16_others_that_start_leave_alone_what_is_in_work(site: Site) -> 
     in_time(2 * CLAIM_SECONDS, taken_over)
 
 
-def test_what_was_pending_under_a_name_that_is_used_again_is_taken_over_in_time(site: Site) -> None:
+def test_what_was_pending_under_a_name_that_is_used_again_is_taken_over_in_time(site: ConsumerHarness) -> None:
     """Not before its time: another living process may wrongly have the same name."""
     settings = {"CONSUMER_PROCESS_NAME": "fixed", "CONSUMER_CLAIM_SECONDS": "1.5"}
     site.add(2)
@@ -166,7 +166,7 @@ def test_what_was_pending_under_a_name_that_is_used_again_is_taken_over_in_time(
 
 
 @pytest.mark.long
-def test_o_39_what_the_only_consumer_of_a_topic_left_is_seen_and_done(site: Site) -> None:
+def test_o_39_what_the_only_consumer_of_a_topic_left_is_seen_and_done(site: ConsumerHarness) -> None:
     """Consumers of other topics cannot do it; the next one that can does, whenever it comes. Meanwhile `outbox status` says so."""
     site.run("outbox", "relay")
     (site.folder / "other.py").write_text(
@@ -202,7 +202,7 @@ def test_o_39_what_the_only_consumer_of_a_topic_left_is_seen_and_done(site: Site
 
 
 @pytest.mark.long
-def test_o_35_consumers_killed_while_they_take_over(site: Site) -> None:
+def test_o_35_consumers_killed_while_they_take_over(site: ConsumerHarness) -> None:
     """Nine kills instead of thirty. What the last one of them leaves is done within two claims of the one who comes then."""
     claim = 1.0
     settings = {"CONSUMER_CLAIM_SECONDS": "0.3", "CONSUMER_MAX_DELIVERIES": "1000"}
@@ -213,7 +213,7 @@ def test_o_35_consumers_killed_while_they_take_over(site: Site) -> None:
         number += 100
         site.add(100)
         site.redis.xreadgroup("ledger", "dead", {KEY: ">"})
-        for _ in range(round(lasting(3, 10)) if number == 100 else 1):
+        for _ in range(round(fault_seconds(3, 10)) if number == 100 else 1):
             processes = [site.consumer(CONSUMER_BATCH_SIZE="10", PACE="0.05", **settings) for _ in range(3)]
             wanted = sum(started(site).values()) + chance.randint(1, 15)
             eventually(lambda: sum(started(site).values()) >= wanted)  # noqa: B023
@@ -250,7 +250,7 @@ def _faked(offset: str) -> dict[str, str]:
 
 @pytest.mark.long
 @both
-def test_o_83_clocks_that_are_ten_minutes_wrong(site: Site) -> None:
+def test_o_83_clocks_that_are_ten_minutes_wrong(site: ConsumerHarness) -> None:
     """Of relays and consumers, beside right ones; one of the latter dies with work."""
     ahead, behind = _faked("+10m"), _faked("-10m")
     claim = {"CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS)}
@@ -292,7 +292,7 @@ def test_o_83_clocks_that_are_ten_minutes_wrong(site: Site) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("site", ["queue"], indirect=True)
-def test_o_83_delayed_jobs_start_by_the_servers_clock(site: Site) -> None:
+def test_o_83_delayed_jobs_start_by_the_servers_clock(site: ConsumerHarness) -> None:
     """Neither those who brought them nor those who do them know what time it is."""
     ahead, behind = _faked("+10m"), _faked("-10m")
     for environment in (ahead, behind):
@@ -336,7 +336,7 @@ def credit(event, connection):
 
 
 @pytest.mark.long
-def test_o_83_what_fails_is_tried_again_by_the_databases_clock(site: Site) -> None:
+def test_o_83_what_fails_is_tried_again_by_the_databases_clock(site: ConsumerHarness) -> None:
     """Neither at once nor in ten minutes, although its process thinks that it is as late, or as early, as that."""
     site.hand_out(FAILS_ONCE)
     site.tracebacks = 6
@@ -356,13 +356,13 @@ def test_o_83_what_fails_is_tried_again_by_the_databases_clock(site: Site) -> No
 
 
 @pytest.mark.long
-def test_o_84_progress_is_never_longer_ago_than_a_read_may_take(site: Site) -> None:
+def test_o_84_progress_is_never_longer_ago_than_a_read_may_take(site: ConsumerHarness) -> None:
     """While what comes goes to others, too."""
     ports = [free_port() for _ in range(2)]
     for port in ports:
         site.consumer(CONSUMER_HTTP_PORT=str(port), CONSUMER_BLOCK_SECONDS="2", CONSUMER_CHECK_SECONDS="0.4")
     eventually(lambda: all(health(port, "/readyz")[0] == 200 for port in ports), ignoring=(OSError,))
-    ages, until, added = [0.0], time.monotonic() + lasting(5, 30), count(1)
+    ages, until, added = [0.0], time.monotonic() + fault_seconds(5, 30), count(1)
     while time.monotonic() < until:
         ages += [health(port)[1]["worker-0"]["seconds"] for port in ports]
         if len(ages) % 10 == 1:
@@ -377,7 +377,7 @@ def test_o_84_progress_is_never_longer_ago_than_a_read_may_take(site: Site) -> N
 
 
 @both
-def test_o_86_what_has_not_started_goes_back(site: Site) -> None:
+def test_o_86_what_has_not_started_goes_back(site: ConsumerHarness) -> None:
     """Of jobs a worker has several at hand only when those before were done fast. Others have the rest within 5 s, not 60."""
     numbers = count(1)
 
@@ -385,7 +385,7 @@ def test_o_86_what_has_not_started_goes_back(site: Site) -> None:
         number = next(numbers)
         gate, other_gate, name = site.folder / "first", site.folder / "second", f"first{number}"
         first = site.consumer(CONSUMER_CLAIM_SECONDS="60", CONSUMER_PROCESS_NAME=name, GATE=str(gate))
-        if isinstance(site, QueueSite):
+        if isinstance(site, QueueHarness):
             several_at_hand(site, name, gate)
         else:
             site.add(16)
@@ -401,7 +401,7 @@ def test_o_86_what_has_not_started_goes_back(site: Site) -> None:
         assert site.state() == (before + 1,) * 4
         assert site.pending() <= 16
         other_gate.touch()
-        total = before + (50 if isinstance(site, QueueSite) else 16)
+        total = before + (50 if isinstance(site, QueueHarness) else 16)
         site.settled(total)  # within a third of a claim
         took = seconds_at(site) - ended
         assert set(started(site).values()) == {1}
@@ -413,7 +413,7 @@ def test_o_86_what_has_not_started_goes_back(site: Site) -> None:
     in_time(5, done_by_the_other)
 
 
-def several_at_hand(site: Site, name: str, gate: Path, number: int = 50) -> None:
+def several_at_hand(site: ConsumerHarness, name: str, gate: Path, number: int = 50) -> None:
     """Have a worker begin the first of so many jobs, and hold others: it takes as many as it expects to do in a moment."""
 
     def held() -> int:
@@ -430,7 +430,7 @@ def several_at_hand(site: Site, name: str, gate: Path, number: int = 50) -> None
 
 
 @pytest.mark.long
-def test_o_86_as_the_case_has_it(site: Site) -> None:
+def test_o_86_as_the_case_has_it(site: ConsumerHarness) -> None:
     """The machine may be busy just then: what cannot be done in time is not done at any of the tries."""
     pace = {"CONSUMER_CLAIM_SECONDS": "60", "CONSUMER_BATCH_SIZE": "50", "CONSUMER_CHECK_SECONDS": "1"}
     gate = site.folder / "gate"  # of the second one, so that it is known what the first one has done
@@ -461,7 +461,7 @@ def test_o_86_as_the_case_has_it(site: Site) -> None:
 
 @pytest.mark.long
 @both
-def test_o_86_what_is_handed_back_counts_as_not_delivered(site: Site) -> None:
+def test_o_86_what_is_handed_back_counts_as_not_delivered(site: ConsumerHarness) -> None:
     """However often that is, also of what had started."""
     site.add(16)
     gate = site.folder / "gate"
@@ -505,7 +505,7 @@ def test_o_86_what_is_not_in_work_goes_back_at_once(database_url: str) -> None:
 
 
 @both
-def test_o_87_what_runs_is_finished_and_acknowledged(site: Site) -> None:
+def test_o_87_what_runs_is_finished_and_acknowledged(site: ConsumerHarness) -> None:
     site.add(1)
     gate = site.folder / "gate"
     process = site.consumer(GATE=str(gate))
@@ -523,7 +523,7 @@ def test_o_87_what_runs_is_finished_and_acknowledged(site: Site) -> None:
     [("stream", "in Python"), ("stream", "in PostgreSQL"), pytest.param("queue", "in Python", marks=pytest.mark.long)],
     indirect=["site"],
 )
-def test_o_87_what_does_not_end_in_time_is_rolled_back_and_handed_back(site: Site, where: str) -> None:
+def test_o_87_what_does_not_end_in_time_is_rolled_back_and_handed_back(site: ConsumerHarness, where: str) -> None:
     """A statement under way is ended, too: its locks would stop others for as long as it takes."""
     site.add(2)
     gate = site.folder / "gate"
@@ -544,7 +544,7 @@ def test_o_87_what_does_not_end_in_time_is_rolled_back_and_handed_back(site: Sit
     site.settled(2)
 
 
-def sleeping(site: Site) -> bool:
+def sleeping(site: ConsumerHarness) -> bool:
     """Whether a handler's statement is at work."""
     with site.connect() as connection:
         query = "SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active' AND datname = current_database()"
@@ -584,7 +584,7 @@ def test_o_87_what_waited_for_another_try_waits_on(database_url: str) -> None:
 
 
 @pytest.mark.parametrize(("site", "check"), [("stream", "1"), ("stream", "60"), ("queue", "60")], indirect=["site"])
-def test_o_88_sigterm_ends_an_idle_consumer_at_once(site: Site, check: str) -> None:
+def test_o_88_sigterm_ends_an_idle_consumer_at_once(site: ConsumerHarness, check: str) -> None:
     numbers = count(1)
 
     def idle() -> subprocess.Popen[bytes]:
@@ -599,9 +599,9 @@ def test_o_88_sigterm_ends_an_idle_consumer_at_once(site: Site, check: str) -> N
 
 @pytest.mark.long
 @both
-def test_o_88_sigterm_as_something_arrives(site: Site) -> None:
+def test_o_88_sigterm_as_something_arrives(site: ConsumerHarness) -> None:
     """Just before or just after. Whoever comes next has it; nobody waits until a claim ends."""
-    tries, chance = round(lasting(5, 200)), random.Random(88)
+    tries, chance = round(fault_seconds(5, 200)), random.Random(88)
     for number in range(1, tries + 1):
         process = site.consumer(CONSUMER_BLOCK_SECONDS="30", CONSUMER_CLAIM_SECONDS="60")
         site.ready(number)
@@ -619,7 +619,7 @@ def test_o_88_sigterm_as_something_arrives(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_o_88_asked_to_stop_as_an_event_arrives(site: Site) -> None:
+def test_o_88_asked_to_stop_as_an_event_arrives(site: ConsumerHarness) -> None:
     """Whoever comes next has it; nobody waits until a claim ends."""
     consumer = Consumer("ledger", topics=[TOPIC])
 
@@ -629,7 +629,7 @@ def test_o_88_asked_to_stop_as_an_event_arrives(site: Site) -> None:
         connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")
 
     settings = ConsumerSettings(database_url=site.database_url, redis_url=site.redis_url, claim_seconds=60)
-    tries, chance = round(lasting(10, 200)), random.Random(88)
+    tries, chance = round(fault_seconds(10, 200)), random.Random(88)
     for number in range(1, tries + 1):
         worker = Worker(consumer, settings)
         thread = threading.Thread(target=worker.run)
@@ -646,7 +646,7 @@ def test_o_88_asked_to_stop_as_an_event_arrives(site: Site) -> None:
 
 
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
-def test_o_88_a_second_signal_ends_it_at_once(site: Site) -> None:
+def test_o_88_a_second_signal_ends_it_at_once(site: ConsumerHarness) -> None:
     """Nothing unfinished is acknowledged."""
     site.add(1)
     gate = site.folder / "gate"

@@ -13,8 +13,8 @@ from consumer import Consumer, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from consumer.worker.crash_recovery import Estate, settle
-from consumer.worker.shared_state import Will
+from consumer.worker.crash_recovery import RecoveredDeliveries, settle
+from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import schema as schemas
@@ -44,13 +44,15 @@ class Desk:
             self.transport.add(TOPIC, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
         self.deliveries = self.transport.read("ledger", "dead", [TOPIC], 100, 0)
 
-    def settle(self, will: Will) -> Estate:
-        estate = Estate()
+    def settle(self, will: CrashRecord) -> RecoveredDeliveries:
+        estate = RecoveredDeliveries()
         settle(will, self.processor, self.transport, "ledger", "heir", [TOPIC], estate)
         return estate
 
-    def will(self, *deliveries: Delivery, **others: Any) -> Will:
-        return Will("dead", deliveries=frozenset((d.stream, d.receipt) for d in deliveries), explained=True, **others)
+    def will(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
+        return CrashRecord(
+            "dead", deliveries=frozenset((d.stream, d.receipt) for d in deliveries), explained=True, **others
+        )
 
     def rows(self) -> list[tuple[str, int, int]]:
         return self.connection.execute("SELECT reason, starts, tries FROM message_failures").fetchall()
@@ -72,7 +74,7 @@ def test_one_is_counted_and_the_others_go_on_as_before(desk: Desk) -> None:
     assert (estate.innocent, estate.suspects, estate.told) == ([desk.deliveries[0], desk.deliveries[2]], [], 1)
     assert desk.rows() == [("failed", 1, 1)]
     assert desk.pending() == 2
-    assert desk.settle(desk.will(desk.deliveries[1])) == Estate(), "said twice, it is said once"
+    assert desk.settle(desk.will(desk.deliveries[1])) == RecoveredDeliveries(), "said twice, it is said once"
     assert desk.rows() == [("failed", 1, 1)]
 
 
@@ -133,7 +135,7 @@ def test_what_was_taken_over_before_an_error_is_done_by_the_successor(
     for topic in ("first", "second"):
         transport.add(topic, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
         assert len(transport.read("ledger", "dead", [topic], 9, 0)) == 1
-    worker = start(consumer, transport, claim_seconds=600, wills=[Will("dead", explained=True)])
+    worker = start(consumer, transport, claim_seconds=600, wills=[CrashRecord("dead", explained=True)])
     with pytest.raises(TransportUnavailable):
         worker.run_once()
     eventually(lambda: worker.run_once() is not None and sorted(done) == ["first", "second"])
@@ -141,10 +143,10 @@ def test_what_was_taken_over_before_an_error_is_done_by_the_successor(
 
 
 def test_where_nothing_explains_the_end_each_counts_once_more(desk: Desk) -> None:
-    estate = desk.settle(Will("dead"))
+    estate = desk.settle(CrashRecord("dead"))
     assert ([d.count for d in estate.innocent], estate.suspects) == ([2, 2, 2], [])
-    estate = Estate()
-    settle(Will("heir"), desk.processor, desk.transport, "ledger", "next", [TOPIC], estate)
+    estate = RecoveredDeliveries()
+    settle(CrashRecord("heir"), desk.processor, desk.transport, "ledger", "next", [TOPIC], estate)
     assert (estate.innocent, [d.count for d in estate.suspects]) == ([], [3, 3, 3])
 
 
@@ -160,7 +162,7 @@ def leased(desk: Desk) -> tuple[Any, list[int]]:
 
 def test_of_what_waited_one_is_counted_and_the_others_are_due_at_once(desk: Desk) -> None:
     token, ids = leased(desk)
-    will = Will("dead", token, rows=frozenset(ids[:1]), explained=True)
+    will = CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True)
     assert desk.settle(will).told == 1
     assert desk.settle(will).told == 0, "again"
     found = desk.connection.execute(
@@ -173,7 +175,7 @@ def test_what_waited_and_was_finished_or_leased_by_others_is_left_alone(desk: De
     token, ids = leased(desk)
     desk.connection.execute("DELETE FROM message_failures WHERE id = %s", (ids[0],))
     desk.connection.execute("UPDATE message_failures SET lease = %s WHERE id = %s", (uuid.uuid4(), ids[1]))
-    assert desk.settle(Will("dead", token, rows=frozenset(ids[:2]), explained=True)).told == 0
+    assert desk.settle(CrashRecord("dead", token, rows=frozenset(ids[:2]), explained=True)).told == 0
     found = desk.connection.execute("SELECT id, starts FROM message_failures ORDER BY id").fetchall()
     assert found == [(ids[1], 1), (ids[2], 0)]
 
@@ -181,6 +183,6 @@ def test_what_waited_and_was_finished_or_leased_by_others_is_left_alone(desk: De
 def test_the_fifth_start_is_the_last(desk: Desk) -> None:
     token, ids = leased(desk)
     desk.connection.execute("UPDATE message_failures SET starts = 5 WHERE id = %s", (ids[0],))
-    desk.settle(Will("dead", token, rows=frozenset(ids[:1]), explained=True))
+    desk.settle(CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True))
     assert desk.connection.execute("SELECT reason FROM dead_letters").fetchall() == [("process_died",)]
     assert len(desk.rows()) == 2

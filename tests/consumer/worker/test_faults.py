@@ -27,8 +27,8 @@ from tests.support.consumer_harness import (
     HANDLERS,
     KEY,
     TOPIC,
-    QueueSite,
-    Site,
+    ConsumerHarness,
+    QueueHarness,
     both,
     credit,
 )
@@ -131,7 +131,7 @@ def cut_ten_of_twenty(number: int) -> Any:
     return "before" if number % 4 == 2 else "after"
 
 
-def test_o_18_commit_without_an_answer(site: Site) -> None:
+def test_o_18_commit_without_an_answer(site: ConsumerHarness) -> None:
     """One event a transaction, so that each cut meets an event; what is acknowledged is in the ledger before."""
     site.add(20)
     early: list[int] = []
@@ -180,7 +180,7 @@ def test_o_18_commit_without_an_answer(site: Site) -> None:
         assert len(acked) == 20
 
 
-def test_o_18_the_producers_retry(site: Site) -> None:
+def test_o_18_the_producers_retry(site: ConsumerHarness) -> None:
     """The caller's retry is guarded by its own row's primary key, in the transaction of the event.
 
     The outbox has no unique key on event_id by design: it is append-only and partitioned by position. A retry without a
@@ -220,7 +220,7 @@ def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
     postgres = own_postgres()
     schema.upgrade(postgres.url, "consumer")
     with ExitStack() as stack:
-        site = Site(postgres.url, own_valkey().url, tmp_path, stack)
+        site = ConsumerHarness(postgres.url, own_valkey().url, tmp_path, stack)
         process = site.run("consumer", "run", "shop:wallet", "--log-level", "debug")  # every try is a line there
         site.add(1)
         site.settled(1)
@@ -235,7 +235,7 @@ def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
 
 
 @pytest.mark.long
-def test_o_20_consumers_killed_at_random(site: Site) -> None:
+def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
     """Ten kills instead of fifty, each somewhere in the middle of a batch or just after one."""
     site.add(500)
     chance = random.Random(20)
@@ -254,7 +254,7 @@ def test_o_20_consumers_killed_at_random(site: Site) -> None:
 
 @pytest.mark.long
 @both
-def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: Site) -> None:
+def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: ConsumerHarness) -> None:
     site.leave(100)
     barrier = site.folder / "barrier"
     barrier.mkdir()
@@ -274,7 +274,7 @@ def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: Site) -> No
     indirect=["site"],
     ids=["stopped", "a handler hangs", "stopped with a job"],
 )
-def test_o_14_a_frozen_consumer_stops_no_other(site: Site, hung: bool) -> None:
+def test_o_14_a_frozen_consumer_stops_no_other(site: ConsumerHarness, hung: bool) -> None:
     """Frozen within its transaction. When it goes on it takes nothing back, and what it has done counts. Its
     acknowledgement of a job that another one has by then is refused."""
     gate, held = site.folder / "gate", site.at_first(5)
@@ -293,7 +293,7 @@ def test_o_14_a_frozen_consumer_stops_no_other(site: Site, hung: bool) -> None:
         eventually(lambda: b"frozen" not in site.owners())
         frozen.send_signal(signal.SIGCONT)
         eventually(lambda: "lost claim: " in site.output())
-    if isinstance(site, QueueSite):  # whoever has it now does not find it done before that one says so
+    if isinstance(site, QueueHarness):  # whoever has it now does not find it done before that one says so
         for process in processes:
             process.send_signal(signal.SIGSTOP)
         eventually(lambda: all(stopped(process.pid) for process in processes))
@@ -327,7 +327,7 @@ Ledger.claim_one = frozen
 
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
 @pytest.mark.parametrize("where", ["before it inserts", "in a transaction that is ended"])
-def test_o_14_a_frozen_consumer_that_comes_too_late_does_nothing(site: Site, where: str) -> None:
+def test_o_14_a_frozen_consumer_that_comes_too_late_does_nothing(site: ConsumerHarness, where: str) -> None:
     """Another one has taken over what it had, and is done with it before it goes on."""
     early = where == "before it inserts"
     site.hand_out(HANDLERS + FREEZES)
@@ -353,7 +353,7 @@ def test_o_14_a_frozen_consumer_that_comes_too_late_does_nothing(site: Site, whe
         site.settled(6)  # by the late one, after what it had
         assert site.waiting() == 0
     assert len(site.starts.read_text().split()) == 6 + (not early), "nothing that another one has done is started"
-    if isinstance(site, QueueSite):
+    if isinstance(site, QueueHarness):
         assert site.statuses() == {"completed": 6}
 
 
@@ -362,7 +362,7 @@ def stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_an_event_that_kills_its_consumers_stops_no_other(site: Site) -> None:
+def test_an_event_that_kills_its_consumers_stops_no_other(site: ConsumerHarness) -> None:
     site.add(20)
     ids = [entry[b"id"].decode() for _, entry in site.redis.xrange(KEY)]
     deadly = ids[7]
@@ -383,7 +383,7 @@ def test_an_event_that_kills_its_consumers_stops_no_other(site: Site) -> None:
     site.settled(30)
 
 
-def test_o_25_names_are_removed_while_one_of_them_comes_back(site: Site) -> None:
+def test_o_25_names_are_removed_while_one_of_them_comes_back(site: ConsumerHarness) -> None:
     """c1 is killed with ten deliveries; names are cleaned up again and again, while another process and one of its name run."""
     site.add(10)
     first = site.consumer(CONSUMER_PROCESS_NAME="c1", GATE=str(site.folder / "gate"))
@@ -415,7 +415,7 @@ def test_o_23_flushed_deleted_destroyed(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
-        site = Site(database_url, own_valkey(name).url, tmp_path, stack)
+        site = ConsumerHarness(database_url, own_valkey(name).url, tmp_path, stack)
         processes = [site.run("outbox", "relay"), site.consumer(CONSUMER_BLOCK_SECONDS="2")]
         site.record(5)
         site.settled(5)
@@ -458,7 +458,7 @@ def test_sigterm_ends_a_consumer_whose_redis_hangs(
     """
     with ExitStack() as stack:
         server = own_valkey()
-        site = Site(database_url, server.url, tmp_path, stack)
+        site = ConsumerHarness(database_url, server.url, tmp_path, stack)
         gate = tmp_path / "gate"
         environment = {"GATE": str(gate)} if busy else {}
         process = site.consumer(CONSUMER_REDIS_TIMEOUT_SECONDS="4", CONSUMER_BLOCK_SECONDS="0.2", **environment)
@@ -491,7 +491,7 @@ def test_sigterm_ends_a_consumer_whose_postgresql_hangs(
     server = own_postgres()
     schema.upgrade(server.url, "consumer")
     with ExitStack() as stack:
-        site = Site(server.url, own_valkey().url, tmp_path, stack)
+        site = ConsumerHarness(server.url, own_valkey().url, tmp_path, stack)
         gate = tmp_path / "gate"
         process = site.consumer(GATE=str(gate), CONSUMER_DRAIN_SECONDS="0.3", CONSUMER_CLAIM_SECONDS="60")
         site.add(1)

@@ -8,8 +8,8 @@ import uuid
 
 import pytest
 
-from consumer.ledger import Waiting
-from consumer.worker.shared_state import Note, Will, notes
+from consumer.ledger import LeasedRetry
+from consumer.worker.shared_state import CrashRecord, WorkerState, notes
 from outbox.transport import Delivery
 
 TOKEN = uuid.uuid4()
@@ -19,16 +19,16 @@ def test_a_will_says_what_the_worker_was_at() -> None:
     (note,) = notes(1)
     assert note.will() is None
     note.begin("host-1")
-    assert note.will() == Will("host-1")
+    assert note.will() == CrashRecord("host-1")
     note.running([Delivery("a:1", "5-0", {})])
-    assert note.will() == Will("host-1", None, frozenset({("a:1", "5-0")}))
+    assert note.will() == CrashRecord("host-1", None, frozenset({("a:1", "5-0")}))
     note.leased(TOKEN)
-    note.running([Waiting("a", "1-0", {}, id=7), Waiting("a", "2-0", {}, id=8)])
-    assert note.will() == Will("host-1", TOKEN, rows=frozenset({7, 8}))
+    note.running([LeasedRetry("a", "1-0", {}, id=7), LeasedRetry("a", "2-0", {}, id=8)])
+    assert note.will() == CrashRecord("host-1", TOKEN, rows=frozenset({7, 8}))
     note.running(())
-    assert note.will() == Will("host-1", TOKEN)
+    assert note.will() == CrashRecord("host-1", TOKEN)
     note.running([Delivery("a" * 200, f"{n}-0", {}) for n in range(500)])
-    assert note.will() == Will("host-1", TOKEN, many=True)
+    assert note.will() == CrashRecord("host-1", TOKEN, many=True)
     note.clear()
     assert note.will() is None
 
@@ -38,7 +38,7 @@ def test_notes_lie_side_by_side() -> None:
     first.begin("one")
     second.begin("two")
     first.running([Delivery("é" * 100, f"{n}-0", {}) for n in range(280)])  # nearly all the room there is
-    assert second.will() == Will("two")
+    assert second.will() == CrashRecord("two")
     will = first.will()
     assert will is not None
     assert (len(will.deliveries), will.many) == (280, False)
@@ -59,7 +59,7 @@ def test_a_torn_note_says_nothing(written: int) -> None:
 
     memory = Torn(1 << 16)
     memory.left = 1000
-    note = Note(memory)  # type: ignore[arg-type]  # of what a memoryview does, it needs this
+    note = WorkerState(memory)  # type: ignore[arg-type]  # of what a memoryview does, it needs this
     note.begin("one")
     note.running([Delivery("long" * 20, "1-0", {})])
     memory.left = written
@@ -85,5 +85,5 @@ def test_it_outlives_a_process_that_is_killed() -> None:
         note.settled(1)
         os.kill(os.getpid(), signal.SIGKILL)
     os.waitpid(pid, 0)
-    assert note.will() == Will("child", None, frozenset({("a", "1-0")}))
+    assert note.will() == CrashRecord("child", None, frozenset({("a", "1-0")}))
     assert (note.has_worked, note.has_failed, note.number_settled) == (True, False, 3)

@@ -45,7 +45,7 @@ from tests.support import forkserver
 from tests.support.catalog import existing_partitions
 from tests.support.paths import ROOT
 from tests.support.probing import asked, free_port
-from tests.support.stream_harness import Site, event
+from tests.support.stream_harness import StreamHarness, event
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, credit, entry, wallet
 
@@ -53,9 +53,9 @@ APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str) -> Iterator[Site]:
+def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarness]:
     with ExitStack() as stack:
-        yield Site(database_url, redis_url, prefix, stack)
+        yield StreamHarness(database_url, redis_url, prefix, stack)
 
 
 def f5() -> list[Event]:
@@ -76,7 +76,7 @@ def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
 # --- end to end ------------------------------------------------------------------------------------------------------
 
 
-def test_o_22_the_first_consumer_starts_late(site: Site) -> None:
+def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
     """Groups always start at 0: there is no option "from now", so that a case of it cannot be asked for.
 
     How often an idle consumer reads is counted by the server.
@@ -121,7 +121,7 @@ def counting(name: str) -> Consumer:
     return consumer
 
 
-def test_o_19_two_groups_on_one_stream(site: Site) -> None:
+def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
     """The relay trims all the while, and keeps what the group that stands still has not acknowledged."""
     relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001)
     site.worker(counting("mailer")).run_once()  # its group is there, and then it is stopped
@@ -141,7 +141,7 @@ def test_o_19_two_groups_on_one_stream(site: Site) -> None:
     eventually(lambda: relay.run_once() and site.redis.xlen(site.key()) <= 1)  # the newest one stays
 
 
-def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: Site) -> None:
+def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) -> None:
     """As the server saw it: MONITOR; and what another session saw in the ledger at the time of each XACK."""
     site.record(*f5())
     site.relay().run_once()
@@ -241,7 +241,7 @@ VALUES: list[Any] = [
 ]  # fmt: skip
 
 
-def test_o_68_numbers_arrive_as_they_were_written(site: Site) -> None:
+def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     """Integers are exact, Decimals become exact strings, floats are the same double; the bytes are equal on the way."""
     recorded = event("numbers", {"values": VALUES, "map": {str(n): v for n, v in enumerate(VALUES)}})
     seen: list[Envelope] = []
@@ -261,7 +261,7 @@ def test_o_68_numbers_arrive_as_they_were_written(site: Site) -> None:
     assert len({hashlib.sha256(data).digest() for data in (recorded.data, stored, fields[b"data"], seen[0].data)}) == 1
 
 
-def test_o_72_empty_payloads_are_delivered_as_exactly_that(site: Site) -> None:
+def test_o_72_empty_payloads_are_delivered_as_exactly_that(site: StreamHarness) -> None:
     payloads: list[Any] = [None, {}, [], "", 0, False]
     seen: list[Any] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -276,7 +276,7 @@ def test_o_72_empty_payloads_are_delivered_as_exactly_that(site: Site) -> None:
 
 @pytest.mark.parametrize("threshold", [None, 5], ids=["nothing prepared", "prepared"])
 def test_o_74_a_column_is_added_under_running_processes(
-    site: Site, threshold: int | None, caplog: pytest.LogCaptureFixture
+    site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Not even one statement fails: a batch of which one does would run again event by event, and say so."""
     caplog.set_level(logging.INFO, "consumer")
@@ -310,7 +310,7 @@ def test_o_36_deliveries_deleted_while_pending(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     with ExitStack() as stack:
-        site = Site(database_url, own_valkey(name).url, "", stack)
+        site = StreamHarness(database_url, own_valkey(name).url, "", stack)
         ids = site.add(*(entry() for _ in range(50)))
         site.redis.xgroup_create(site.key(), "ledger", "0")
         site.redis.xreadgroup("ledger", "crashed", {site.key(): ">"})
@@ -327,7 +327,7 @@ def test_o_36_deliveries_deleted_while_pending(
         assert site.effects == 21
 
 
-def test_o_37_own_pending_deliveries_whose_data_is_gone(site: Site) -> None:
+def test_o_37_own_pending_deliveries_whose_data_is_gone(site: StreamHarness) -> None:
     """A process of the same name reads five and is gone; another of that name finds three of them."""
     ids = site.add(*(entry() for _ in range(5)))
     site.redis.xgroup_create(site.key(), "ledger", "0")
@@ -343,7 +343,7 @@ def test_o_37_own_pending_deliveries_whose_data_is_gone(site: Site) -> None:
     assert (site.effects, site.pending()) == (4, 0)
 
 
-def test_a_crashed_consumers_deliveries_are_taken_over_when_they_are_idle(site: Site) -> None:
+def test_a_crashed_consumers_deliveries_are_taken_over_when_they_are_idle(site: StreamHarness) -> None:
     """By XPENDING IDLE and XCLAIM of what it showed, and not before the time."""
     site.add(*(entry() for _ in range(3)))
     site.redis.xgroup_create(site.key(), "ledger", "0")
@@ -363,12 +363,14 @@ def test_a_crashed_consumers_deliveries_are_taken_over_when_they_are_idle(site: 
     assert site.pending() == 0
 
 
-def names(site: Site, group: str = "ledger") -> set[str]:
+def names(site: StreamHarness, group: str = "ledger") -> set[str]:
     return {info["name"].decode() for info in site.redis.xinfo_consumers(site.key(), group)}
 
 
 @pytest.mark.long
-def test_o_55_names_of_two_hundred_restarts_do_not_pile_up(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_o_55_names_of_two_hundred_restarts_do_not_pile_up(
+    site: StreamHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Every second process stops cleanly and leaves no name; the others die, every fourth of all with a delivery. Their names
     go when they are long idle, and not while something is pending for them."""
     server = site.addresses["redis_url"]
@@ -401,7 +403,7 @@ def test_o_55_names_of_two_hundred_restarts_do_not_pile_up(site: Site, monkeypat
     assert (site.pending(), site.count("SELECT count(*) FROM public.processed_messages")) == (0, 200)
 
 
-def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: Site) -> None:
+def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: StreamHarness) -> None:
     held = entry()
     site.add(held, entry())
     keeps = site.worker(wallet(), process_name="keeps")
@@ -418,7 +420,7 @@ def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: Site) ->
 
 
 def test_o_55_names_that_crashed_processes_left_go_when_they_are_long_idle(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: StreamHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.add(entry(), entry())
     site.redis.xgroup_create(site.key(), "ledger", "0")
@@ -449,7 +451,7 @@ def calls(stats: dict[str, Any], command: str) -> int:
     [(2, _RESP2Parser), (2, _HiredisParser), (3, None)],  # parsers are chosen for RESP 2 only
     ids=["resp2-python", "resp2-hiredis", "resp3"],
 )
-def test_o_69_binary_values_between_good_ones(site: Site, decode: bool, parser: Any, protocol: int) -> None:
+def test_o_69_binary_values_between_good_ones(site: StreamHarness, decode: bool, parser: Any, protocol: int) -> None:
     if parser is _HiredisParser and not HIREDIS_AVAILABLE:
         pytest.skip("hiredis is not installed")
     binary = b"\xff\xfe\x00\x80"
@@ -478,7 +480,7 @@ def test_o_69_binary_values_between_good_ones(site: Site, decode: bool, parser: 
 # --- lanes -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_topic_over_several_lanes(site: Site) -> None:
+def test_a_topic_over_several_lanes(site: StreamHarness) -> None:
     keys = [f"k{n}" for n in range(24)]
     lanes = {stream_of(TOPIC, key, 4) for key in keys}
     assert lanes == {f"{TOPIC}:{lane}" for lane in range(4)}
@@ -505,7 +507,7 @@ def test_a_topic_over_several_lanes(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("theirs", "ours"), [(4, 1), (1, 4), (4, 2), (2, 4)])
-def test_lanes_that_differ_are_refused(site: Site, theirs: int, ours: int) -> None:
+def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: int) -> None:
     site.record(*(event("credited", {"amount": "1.00"}, key=f"k{n}") for n in range(8)))
     site.relay(lanes={TOPIC: theirs}).run_once()
     with pytest.raises(SettingsError, match=f"over {theirs} lanes, this consumer reads {ours}"):
@@ -740,7 +742,9 @@ def test_o_95_what_handlers_say_of_an_address_is_kept_and_logged_without_its_pas
     assert "S3cr3t" not in found
 
 
-def test_what_a_new_consumer_gets_and_that_all_works_is_said_once(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_what_a_new_consumer_gets_and_that_all_works_is_said_once(
+    site: StreamHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     def said(action: str) -> list[str]:
         return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]
 

@@ -22,7 +22,7 @@ from tests.faults.soak.invariants import Invariants
 from tests.faults.soak.servers import Clustered, Fault, Sentinels, Servers, Single
 from tests.faults.soak.witness import Witness
 from tests.faults.soak.writers import KEYS, Writers
-from tests.support.relay_harness import TOPIC, Bench
+from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 WRITERS = 6
@@ -73,7 +73,7 @@ class Soak:
             self.witness = Witness(self.servers)
             stack.callback(self.witness.close)
             # Its own client is of no use here.
-            self.bench = stack.enter_context(Bench(self.database.url, self.servers.url, client=ExitStack()))
+            self.bench = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
             self.relays = [self._relay() for _ in range(2)]
             self.consumers = [self._consumer() for _ in range(2)]
             self._stack = stack.pop_all()

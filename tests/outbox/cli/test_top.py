@@ -18,13 +18,13 @@ from rich.console import Console
 from outbox.cli import top_screen as top
 from outbox.operations import rates as watch
 from tests.support.paths import ROOT
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
@@ -35,7 +35,7 @@ def drawn(screen: top.Screen, width: int, height: int) -> list[str]:
     return capture.get().rstrip().splitlines()
 
 
-def test_rates_backlog_and_what_is_wrong(bench: Bench) -> None:
+def test_rates_backlog_and_what_is_wrong(bench: RelayHarness) -> None:
     transport = bench.transport()
     transport.open("wallet", [TOPIC])
     bench.write(10)
@@ -77,7 +77,7 @@ def test_rates_backlog_and_what_is_wrong(bench: Bench) -> None:
     assert any(line.startswith("! Redis does not answer") for line in drawn(screen, 150, 24))
 
 
-def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: Bench) -> None:
+def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: RelayHarness) -> None:
     bench.write(3)
     ours, its = pty.openpty()
     fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
@@ -102,7 +102,7 @@ def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: Bench) -
     assert termios.tcgetattr(its) == before
 
 
-def test_without_a_terminal_it_prints_once(bench: Bench, capsys: pytest.CaptureFixture[str]) -> None:
+def test_without_a_terminal_it_prints_once(bench: RelayHarness, capsys: pytest.CaptureFixture[str]) -> None:
     bench.write(3)
     top.run(bench.settings(), "public", 1.0)
     shown = capsys.readouterr().out

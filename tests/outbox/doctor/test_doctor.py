@@ -33,7 +33,7 @@ from outbox.transport import Router, StreamTransport
 from outbox.transport.base import ServerFacts
 from outbox.transport.stream import _PROBES, _name_of
 from tests.support import forkserver
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 
@@ -41,8 +41,8 @@ GROUP = "wallet"
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
@@ -56,7 +56,7 @@ def the(findings: list[Finding], code: str) -> Finding:
     return found
 
 
-def seen(bench: Bench, code: str, **options: Any) -> Finding:
+def seen(bench: RelayHarness, code: str, **options: Any) -> Finding:
     return the(examine(bench.settings(**options)), code)
 
 
@@ -99,7 +99,7 @@ def test_where_all_is_well_nothing_is_complained_of(
         own_valkey(settings={"maxmemory": "1gb", "appendonly": "yes"}),
     )
     schema.upgrade(database.url, "outbox")
-    with Bench(database.url, server.url) as bench:
+    with RelayHarness(database.url, server.url) as bench:
         bench.write(3)
         drain(bench.relay())
         bench.transport().open(GROUP, [TOPIC])
@@ -134,7 +134,9 @@ def test_servers_that_are_down_are_findings() -> None:
     assert "geheim" not in done.stdout + str(findings)
 
 
-def test_one_server_that_is_down_does_not_hide_the_other(bench: Bench, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_one_server_that_is_down_does_not_hide_the_other(
+    bench: RelayHarness, own_valkey: Callable[..., ValkeyServer]
+) -> None:
     server = own_valkey()
     server.pause()
     findings = examine(bench.settings(redis_url=server.url, redis_timeout_seconds=0.2))
@@ -145,7 +147,7 @@ def test_one_server_that_is_down_does_not_hide_the_other(bench: Bench, own_valke
     assert the(findings, "redis-rights").level == "ok"
 
 
-def test_nothing_is_changed(bench: Bench) -> None:
+def test_nothing_is_changed(bench: RelayHarness) -> None:
     bench.write(3)
     drain(bench.relay())
     transport = bench.transport()
@@ -180,7 +182,7 @@ def with_setting(url: str, *settings: str) -> str:
     return f"{url}{'&' if '?' in url else '?'}options={quote(' '.join(f'-c {setting}' for setting in settings))}"
 
 
-def test_tables_that_are_missing_or_of_another_version(empty_database_url: str, bench: Bench) -> None:
+def test_tables_that_are_missing_or_of_another_version(empty_database_url: str, bench: RelayHarness) -> None:
     missing = seen(bench, "schema-revision", database_url=empty_database_url)
     assert (missing.level, missing.do) == ("error", "Run: outbox migrate.")
     bench.db.execute("UPDATE public.outbox_schema_version SET version_num = 'outbox_0001'")
@@ -189,13 +191,13 @@ def test_tables_that_are_missing_or_of_another_version(empty_database_url: str, 
     assert "outbox_0001" in other.what
 
 
-def test_a_standby_or_a_read_only_database(bench: Bench) -> None:
+def test_a_standby_or_a_read_only_database(bench: RelayHarness) -> None:
     assert seen(bench, "database-writable").level == "ok"
     url = with_setting(bench.database_url, "default_transaction_read_only=on")
     assert seen(bench, "database-writable", database_url=url).level == "error"
 
 
-def test_synchronous_commit(bench: Bench) -> None:
+def test_synchronous_commit(bench: RelayHarness) -> None:
     assert seen(bench, "database-synchronous-commit").level == "ok"
     url = with_setting(bench.database_url, "synchronous_commit=off")
     assert seen(bench, "database-synchronous-commit", database_url=url).level == "warning"
@@ -203,7 +205,7 @@ def test_synchronous_commit(bench: Bench) -> None:
 
 def test_what_a_server_of_its_own_shows(own_postgres: Callable[..., PostgresServer], redis_url: str) -> None:
     server = own_postgres(settings={"max_prepared_transactions": "2", "fsync": "off"})
-    with Bench(server.url, redis_url) as bench:
+    with RelayHarness(server.url, redis_url) as bench:
         findings = examine(bench.settings())
         assert the(findings, "database-fsync").level == "error"
         assert the(findings, "prepared-transaction").level == the(findings, "unused-slot").level == "ok"
@@ -218,7 +220,7 @@ def test_what_a_server_of_its_own_shows(own_postgres: Callable[..., PostgresServ
         assert "'left_behind'" in slot.what
 
 
-def test_a_role_without_rights(bench: Bench) -> None:
+def test_a_role_without_rights(bench: RelayHarness) -> None:
     role, database = f"r{bench.prefix[:-1]}", bench.db.info.dbname
     url = f"postgresql://{role}@{bench.db.info.host}:{bench.db.info.port}/{database}"
 
@@ -264,7 +266,7 @@ def test_a_role_without_rights(bench: Bench) -> None:
         bench.db.execute(f"REASSIGN OWNED BY {role} TO CURRENT_USER; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_a_role_that_may_not_look_into_the_consumers_schema(bench: Bench) -> None:
+def test_a_role_that_may_not_look_into_the_consumers_schema(bench: RelayHarness) -> None:
     """It is not ours to look at; the outbox is, and nothing is taken for a server that is down."""
     role, database = f"r{bench.prefix[:-1]}", bench.db.info.dbname
     url = f"postgresql://{role}@{bench.db.info.host}:{bench.db.info.port}/{database}"
@@ -289,7 +291,7 @@ def test_a_role_that_may_not_look_into_the_consumers_schema(bench: Bench) -> Non
         bench.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_o_56_the_oldest_snapshot_and_who_holds_it(bench: Bench) -> None:
+def test_o_56_the_oldest_snapshot_and_who_holds_it(bench: RelayHarness) -> None:
     def oldest(seconds: float) -> Finding:
         return the(examine(bench.settings(), Limits(transaction_seconds=seconds)), "oldest-snapshot")
 
@@ -312,7 +314,7 @@ def test_o_56_the_oldest_snapshot_and_who_holds_it(bench: Bench) -> None:
     assert done.wait(60) in (0, 1)
 
 
-def test_sessions_that_do_nothing_in_a_transaction(bench: Bench) -> None:
+def test_sessions_that_do_nothing_in_a_transaction(bench: RelayHarness) -> None:
     def idle(seconds: float) -> list[Finding]:
         return named(examine(bench.settings(), Limits(idle_seconds=seconds)), "idle-in-transaction")
 
@@ -326,7 +328,7 @@ def test_sessions_that_do_nothing_in_a_transaction(bench: Bench) -> None:
     sleeper.rollback()
 
 
-def test_partitions(bench: Bench) -> None:
+def test_partitions(bench: RelayHarness) -> None:
     assert seen(bench, "partitions-ahead").level == "ok", "there is nothing to make them for"
     bench.write(3)
     assert seen(bench, "partitions-ahead").level == "warning", "no relay has run yet"
@@ -337,7 +339,7 @@ def test_partitions(bench: Bench) -> None:
     assert seen(bench, "partitions-ahead", partition_rows=10_000_000).level == "warning"
 
 
-def test_lanes_that_do_not_agree(bench: Bench) -> None:
+def test_lanes_that_do_not_agree(bench: RelayHarness) -> None:
     bench.write(1)
     drain(bench.relay())
     assert seen(bench, "lanes").level == "ok"
@@ -346,7 +348,7 @@ def test_lanes_that_do_not_agree(bench: Bench) -> None:
     assert TOPIC in found.what
 
 
-def test_how_long_ledgers_must_remember(bench: Bench) -> None:
+def test_how_long_ledgers_must_remember(bench: RelayHarness) -> None:
     found = seen(bench, "retention")
     assert found.level == "ok"
     assert found.what.endswith("ledgers must remember for 8 days (CONSUMER_LEDGER_RETENTION_DAYS)")
@@ -367,12 +369,12 @@ def test_how_long_ledgers_must_remember(bench: Bench) -> None:
     assert the(examine(bench.settings(stream_keep_seconds=4 * 86_400), None, "elsewhere"), "retention").level == "ok"
 
 
-def database_facts_of(bench: Bench) -> DatabaseFacts:
+def database_facts_of(bench: RelayHarness) -> DatabaseFacts:
     with closing(doctor.connect(bench.settings(), "test")) as connection:
         return doctor.database_facts(connection)
 
 
-def test_a_pooler_in_between_is_seen(bench: Bench) -> None:
+def test_a_pooler_in_between_is_seen(bench: RelayHarness) -> None:
     assert not database_facts_of(bench).pooled
     stranger = SimpleNamespace(
         execute=bench.db.execute, info=SimpleNamespace(backend_pid=bench.db.info.backend_pid + 1),
@@ -384,12 +386,12 @@ def test_a_pooler_in_between_is_seen(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("version", "level"), [(130009, "error"), (140001, "ok"), (180001, "ok"), (190000, "warning")])
-def test_versions_of_postgresql(bench: Bench, version: int, level: str) -> None:
+def test_versions_of_postgresql(bench: RelayHarness, version: int, level: str) -> None:
     facts = replace(database_facts_of(bench), version=version)
     assert the(list(doctor.database(facts)), "database-version").level == level
 
 
-def test_clocks_that_differ(bench: Bench, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_clocks_that_differ(bench: RelayHarness, own_valkey: Callable[..., ValkeyServer]) -> None:
     database, server = database_facts_of(bench), redis_facts(own_valkey())
     assert abs(database.ahead_seconds) < 2
     assert server.ahead_seconds is not None
@@ -422,7 +424,7 @@ def test_o_52_an_evicting_policy_is_found(
     server = own_valkey()
     raw(server).config_set("maxmemory", maxmemory)
     raw(server).config_set("maxmemory-policy", policy)
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         assert seen(bench, "redis-eviction").level == level
         assert policy in seen(bench, "redis-eviction").what
         bench.write(2)
@@ -438,7 +440,7 @@ def test_what_the_relay_would_wait_for_in_vain(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey(name)
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         assert seen(bench, "redis-wait").level == "ok"
         for options, told in (
             ({"wait_replicas": 1}, "OUTBOX_WAIT_REPLICAS is 1, and 0 replicas are connected"),
@@ -546,7 +548,7 @@ def test_every_command_that_is_refused_is_named(name: str, side: Any, own_valkey
 def test_users_with_few_rights(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     least = [f"+{_name_of(probe).lower().replace(' ', '|')}" for probe in _PROBES["relay"]]
-    with Bench(database_url, user(server, "~*", *least)) as bench:
+    with RelayHarness(database_url, user(server, "~*", *least)) as bench:
         bench.write(1)
         assert drain(bench.relay()).published == 1, "these are all the rights that the relay needs"
         findings = examine(bench.settings())
@@ -556,14 +558,16 @@ def test_users_with_few_rights(database_url: str, own_valkey: Callable[..., Valk
         found = seen(bench, "redis-rights")
         assert (found.level, found.what) == ("error", f"this user may not run XADD, XTRIM on stream {TOPIC}")
         assert found.do.endswith("ACL SETUSER … +xadd +xtrim")
-    with Bench(database_url, user(server, "~*", "+@all", "-info")) as bench:
+    with RelayHarness(database_url, user(server, "~*", "+@all", "-info")) as bench:
         findings = examine(bench.settings())
         assert the(findings, "redis-info").level == "warning"
         assert the(findings, "redis-version").what.startswith("Valkey is "), "HELLO tells it"
         assert not named(findings, "redis-memory"), "what was not looked at is not said to be well"
 
 
-def test_rights_are_looked_at_before_there_is_a_stream(bench: Bench, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_rights_are_looked_at_before_there_is_a_stream(
+    bench: RelayHarness, own_valkey: Callable[..., ValkeyServer]
+) -> None:
     url = user(own_valkey(), "~*", "+@all", "-xadd")
     assert seen(bench, "redis-rights", redis_url=url).level == "warning"
 
@@ -571,7 +575,7 @@ def test_rights_are_looked_at_before_there_is_a_stream(bench: Bench, own_valkey:
 # --- groups ---------------------------------------------------------------------------------------------------------
 
 
-def test_groups_that_are_gone_or_do_nothing(bench: Bench) -> None:
+def test_groups_that_are_gone_or_do_nothing(bench: RelayHarness) -> None:
     assert seen(bench, "groups").what == "no group has been seen yet"
     transport = bench.transport()
     bench.write(3)
@@ -597,7 +601,7 @@ def test_groups_that_are_gone_or_do_nothing(bench: Bench) -> None:
 # --- from the outbox to those who read ---------------------------------------------------------------------------------
 
 
-def test_who_forgot_the_relay_is_told_so(bench: Bench) -> None:
+def test_who_forgot_the_relay_is_told_so(bench: RelayHarness) -> None:
     assert seen(bench, "relay-missing").level == "ok"
     bench.write(3)
     assert seen(bench, "relay-missing") == Finding(
@@ -613,7 +617,7 @@ def test_who_forgot_the_relay_is_told_so(bench: Bench) -> None:
     assert seen(bench, "relay-missing").level == "warning"
 
 
-def test_a_topic_that_nobody_reads(bench: Bench) -> None:
+def test_a_topic_that_nobody_reads(bench: RelayHarness) -> None:
     bench.write(1, topic="order")
     bench.write(1, topic="orders")
     relay = bench.relay(lanes={"orders": 2})
@@ -625,13 +629,13 @@ def test_a_topic_that_nobody_reads(bench: Bench) -> None:
     assert seen(bench, "topic-unread").level == "ok"
 
 
-def test_why_nothing_is_published_is_said_everywhere(bench: Bench, empty_database_url: str) -> None:
+def test_why_nothing_is_published_is_said_everywhere(bench: RelayHarness, empty_database_url: str) -> None:
     """By doctor, status and top, in the words of the relay's log: first of another outbox, then of a later epoch."""
     bench.write(2)
     relay = bench.relay()
     drain(relay)
     schema.upgrade(empty_database_url, "outbox")
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as other:
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as other:
         other.write(3)
         assert seen(other, "stream-unusable").do.endswith("run: outbox new-epoch"), "before its relay has begun"
         other.relay().run_once()

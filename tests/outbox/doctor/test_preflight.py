@@ -24,7 +24,7 @@ from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from tests.support import forkserver
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import ROOT, TOPIC, Bench
+from tests.support.relay_harness import ROOT, TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
@@ -37,23 +37,25 @@ DANGER = "start check: redis-eviction: maxmemory-policy is allkeys-lru: "
 
 
 @pytest.fixture
-def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[Bench]:
+def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
     """Redis as it is for a cache; PostgreSQL without synchronous commits."""
     server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
-    with Bench(database_url + UNSAFE, server.url) as made:
+    with RelayHarness(database_url + UNSAFE, server.url) as made:
         yield made
 
 
 @pytest.fixture
-def safe_bench(own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]) -> Iterator[Bench]:
+def safe_bench(
+    own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
+) -> Iterator[RelayHarness]:
     postgres = own_postgres(settings={"fsync": "on"})
     for branch in ("outbox", "consumer"):
         schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
-    with Bench(postgres.url, own_valkey().url) as made:
+    with RelayHarness(postgres.url, own_valkey().url) as made:
         yield made
 
 
-def started(bench: Bench, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
+def started(bench: RelayHarness, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
     """A process with the bench's addresses, whose output goes to a file."""
     process = forkserver.Child(
         [sys.executable, "-m", *command], cwd=ROOT,
@@ -66,7 +68,7 @@ def started(bench: Bench, path: Path, *command: str, **environment: str) -> subp
 
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
 def test_what_is_dangerous_is_a_line_of_the_log_and_work_goes_on(
-    bench: Bench, tmp_path: Path, command: tuple[str, ...]
+    bench: RelayHarness, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     path = tmp_path / "log"
     process = started(bench, path, *command)
@@ -91,7 +93,7 @@ def test_what_is_dangerous_is_a_line_of_the_log_and_work_goes_on(
     ids=["relay --strict", "OUTBOX_STRICT", "run --strict", "CONSUMER_STRICT"],
 )
 def test_strict_refuses_to_start_and_says_why(
-    bench: Bench, tmp_path: Path, command: tuple[str, ...], environment: dict[str, str]
+    bench: RelayHarness, tmp_path: Path, command: tuple[str, ...], environment: dict[str, str]
 ) -> None:
     bench.write(1)
     path = tmp_path / "log"
@@ -103,7 +105,7 @@ def test_strict_refuses_to_start_and_says_why(
     assert bench.redis.dbsize() == 0, "nothing was published, and no group made"
 
 
-def test_strict_starts_where_there_is_no_danger(safe_bench: Bench, tmp_path: Path) -> None:
+def test_strict_starts_where_there_is_no_danger(safe_bench: RelayHarness, tmp_path: Path) -> None:
     safe_bench.write(1)
     paths = [tmp_path / "relay", tmp_path / "consumer"]
     processes = [
@@ -127,7 +129,7 @@ def test_redis_is_away_at_the_start(
     server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
     server.stop()
     path = tmp_path / "log"
-    with Bench(database_url + UNSAFE, server.url) as bench:
+    with RelayHarness(database_url + UNSAFE, server.url) as bench:
         bench.write(1)
         process = started(bench, path, "outbox", "relay", *(["--strict"] if strict else []))
         if strict:  # what is known of PostgreSQL is enough
@@ -190,7 +192,7 @@ def test_a_doctor_that_stumbles_ends_nothing(caplog: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
-def test_variables_that_nobody_reads_are_named(bench: Bench, tmp_path: Path, command: tuple[str, ...]) -> None:
+def test_variables_that_nobody_reads_are_named(bench: RelayHarness, tmp_path: Path, command: tuple[str, ...]) -> None:
     path = tmp_path / "log"
     process = started(bench, path, *command, OUTBOX_CHECK_SECOND="1")
     eventually(lambda: "started" in path.read_text())
@@ -219,7 +221,7 @@ def test_so_do_commands_that_do_not_log_and_the_version_is_told(package: str) ->
 # --- servers that are too old ----------------------------------------------------------------------------------------
 
 
-def refusals(bench: Bench, folder: Path, *commands: tuple[str, ...]) -> list[str]:
+def refusals(bench: RelayHarness, folder: Path, *commands: tuple[str, ...]) -> list[str]:
     """What commands say that end at once."""
     files = [folder / str(number) for number in range(len(commands))]
     processes = [started(bench, file, *command) for file, command in zip(files, commands, strict=True)]
@@ -231,7 +233,7 @@ def test_a_postgresql_that_is_too_old_is_refused(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
     """One that says it is older than it is; `make matrix` has an old one."""
-    with Proxy(port_of(database_url)) as proxy, Bench(through(proxy, database_url), redis_url, prefix) as bench:
+    with Proxy(port_of(database_url)) as proxy, RelayHarness(through(proxy, database_url), redis_url, prefix) as bench:
         major = bench.db.info.server_version // 10_000
         proxy.lies = {f"server_version\0{major}".encode(): b"server_version\x0013"}
         said = refusals(bench, tmp_path, ("outbox", "relay"), CONSUMER, ("outbox", "migrate"), ("consumer", "migrate"))
@@ -244,7 +246,7 @@ def test_a_postgresql_that_is_too_old_is_refused(
 
 
 def test_a_redis_that_is_too_old_is_refused(database_url: str, redis_url: str, prefix: str, tmp_path: Path) -> None:
-    with Proxy(port_of(redis_url)) as proxy, Bench(database_url, through(proxy, redis_url), prefix) as bench:
+    with Proxy(port_of(redis_url)) as proxy, RelayHarness(database_url, through(proxy, redis_url), prefix) as bench:
         proxy.lies = {f"redis_version:{major}.".encode(): b"redis_version:6." for major in (7, 8)}
         for line in refusals(bench, tmp_path, ("outbox", "relay"), CONSUMER):
             assert re.fullmatch(r"error: REDIS_URL: leads to Redis 6\.\S+, which is too old; upgrade it: .*", line)
@@ -255,7 +257,7 @@ def test_a_redis_in_a_folder_of_any_name_is_not(
 ) -> None:
     """INFO shows paths beside the version, as they are."""
     server = own_valkey(data_dir=tmp_path / os.fsdecode(b"caf\xe9"))
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         bench.write(1)
         assert bench.relay().run_once().published == 1
         assert len(bench.consume()) == 1

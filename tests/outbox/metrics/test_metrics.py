@@ -15,7 +15,7 @@ from outbox import metrics as module
 from outbox import operations
 from outbox.cli.commands import metered
 from outbox.metrics import METRICS, MOST, OTHER, Metrics, gauges
-from outbox.metrics.gauges import Found, Gauges
+from outbox.metrics.gauges import Gauges, GaugeValues
 from outbox.settings import RelaySettings, Settings
 from outbox.telemetry import (
     Applied,
@@ -28,7 +28,7 @@ from outbox.telemetry import (
     StreamFailed,
     guarded,
 )
-from outbox.telemetry.health import Health, Pulse
+from outbox.telemetry.health import Health, Heartbeat
 from tests.support.waiting import eventually
 
 NOWHERE = {"database_url": "postgresql://localhost:1/none", "redis_url": "redis://localhost:1"}
@@ -72,7 +72,7 @@ def test_what_is_too_much_is_taken_together() -> None:
 
 def test_ages_of_the_others_are_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     topics = {(f"t{number}",): float(number) for number in range(MOST + 50)}
-    found = Found({"outbox_backlog_seconds": topics, "outbox_backlog_events": topics})
+    found = GaugeValues({"outbox_backlog_seconds": topics, "outbox_backlog_events": topics})
     monkeypatch.setattr(Gauges, "latest", lambda _: found)
     metrics = Metrics(RelaySettings(**NOWHERE))  # type: ignore[arg-type]  # text is taken
     assert series(metrics, "outbox_backlog_seconds")[OTHER,] == MOST + 49
@@ -82,7 +82,7 @@ def test_ages_of_the_others_are_the_oldest(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_streams_that_are_gone_disappear(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = Found({}, frozenset({"old", "new"}))
+    found = GaugeValues({}, frozenset({"old", "new"}))
     monkeypatch.setattr(Gauges, "latest", lambda _: found)
     metrics = Metrics(RelaySettings(**NOWHERE))  # type: ignore[arg-type]  # text is taken
     for stream in ("old", "new"):
@@ -113,7 +113,7 @@ def test_deaths_are_there_before_the_first_one() -> None:
 
 def test_a_loop_stands_still_when_its_health_says_so() -> None:
     """Not when it has made no progress for long: it may take as long as its handler."""
-    long, stuck = pulses = Pulse(), Pulse()
+    long, stuck = pulses = Heartbeat(), Heartbeat()
     for pulse in pulses:
         pulse.begin()
     time.sleep(0.01)
@@ -126,7 +126,7 @@ def test_a_loop_stands_still_when_its_health_says_so() -> None:
 
 def test_it_becomes_part_of_a_registry_without_a_look_at_the_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[int] = []
-    monkeypatch.setattr(Gauges, "latest", lambda _: looks.append(1) or Found())
+    monkeypatch.setattr(Gauges, "latest", lambda _: looks.append(1) or GaugeValues())
     registry = CollectorRegistry(auto_describe=True)
     metrics = Metrics(RelaySettings(**NOWHERE), registry=registry)  # type: ignore[arg-type]  # text is taken
     assert looks == []
@@ -156,7 +156,7 @@ def test_what_was_found_before_is_shown_only_where_looks_always_take_long(
     monkeypatch.setattr(gauges, "FRESH_SECONDS", 0.0)
     monkeypatch.setattr(gauges, "PATIENCE_SECONDS", 30.0 if quick else 0.05)
     monkeypatch.setattr(operations, "redis_memory", lambda _: answers.get())
-    monkeypatch.setattr(operations, "aside", lambda *_: operations.Aside([], None, None))
+    monkeypatch.setattr(operations, "aside", lambda *_: operations.FailureCounts([], None, None))
     looking = Gauges(Settings(**NOWHERE), "public")  # type: ignore[arg-type]  # text is taken
 
     def redis_is_up() -> bool:

@@ -27,8 +27,8 @@ from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
 from tests.support.probing import asked, free_port
-from tests.support.relay_harness import Bench, drain
-from tests.support.waiting import eventually, lasting
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually, fault_seconds
 
 Labels = frozenset[tuple[str, str]]
 
@@ -55,8 +55,8 @@ BOUNDED = {
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
@@ -88,12 +88,12 @@ def value(metrics: Metrics, name: str, **labels: str) -> float | None:
     return scraped(metrics).get((name, frozenset(labels.items())))
 
 
-def settings(bench: Bench, **options: Any) -> ConsumerSettings:
+def settings(bench: RelayHarness, **options: Any) -> ConsumerSettings:
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     return ConsumerSettings(**(given | {"block_seconds": 0.01} | options))
 
 
-def work(consumer: Consumer, bench: Bench, observer: Metrics | None = None) -> None:
+def work(consumer: Consumer, bench: RelayHarness, observer: Metrics | None = None) -> None:
     """A worker begins, does what there is, and ends."""
     worker = Worker(consumer, settings(bench), observer=observer)
     try:
@@ -103,10 +103,10 @@ def work(consumer: Consumer, bench: Bench, observer: Metrics | None = None) -> N
         worker.close()
 
 
-def test_o_97_restarts_and_events_make_no_new_series(bench: Bench) -> None:
+def test_o_97_restarts_and_events_make_no_new_series(bench: RelayHarness) -> None:
     """Of each consumer one worker after the other applies what there is; the second has all the series that the last one has."""
     wallet, mailer = Consumer("wallet", topics=["payments"]), Consumer("mailer", queues=["mail"])
-    restarts = int(lasting(20, 200))
+    restarts = int(fault_seconds(20, 200))
     applied = 0
 
     @wallet.on("paid")
@@ -139,7 +139,9 @@ def test_o_97_restarts_and_events_make_no_new_series(bench: Bench) -> None:
     assert value(relays, "outbox_relay_published_events_total", stream="payments", kind="new") == 50 * restarts
 
 
-def test_o_98_deaths_and_backlogs_are_what_the_servers_say(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_o_98_deaths_and_backlogs_are_what_the_servers_say(
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     ledger, mailer = Consumer("ledger", topics=["payments"]), Consumer("mailer", queues=["mail"])
 
     @ledger.on("paid")
@@ -195,7 +197,7 @@ def test_o_98_deaths_and_backlogs_are_what_the_servers_say(bench: Bench, caplog:
     assert value(theirs, "outbox_waiting_events", consumer="ledger", topic="payments") == 0
 
 
-def test_many_topics_take_no_more_questions_than_few(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_topics_take_no_more_questions_than_few(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     asked_for = Counter[str]()
     for kind, name in ((psycopg.Connection, "execute"), (Server, "run")):
         was = getattr(kind, name)
@@ -222,7 +224,7 @@ def test_many_topics_take_no_more_questions_than_few(bench: Bench, monkeypatch: 
 
 
 @pytest.mark.parametrize("side", ["relay", "consumer"])
-def test_the_commands_serve_their_metrics(bench: Bench, side: str) -> None:
+def test_the_commands_serve_their_metrics(bench: RelayHarness, side: str) -> None:
     bench.make_tables()
     port = free_port()
     command = ("outbox", "relay") if side == "relay" else (*bench.consumer, "--threads", "2")
@@ -247,7 +249,7 @@ def test_the_commands_serve_their_metrics(bench: Bench, side: str) -> None:
 
 
 def test_a_server_that_is_away_or_hangs_is_said_to_be_and_the_others_numbers_stay(
-    bench: Bench, own_valkey: Callable[..., ValkeyServer], own_postgres: Callable[..., PostgresServer]
+    bench: RelayHarness, own_valkey: Callable[..., ValkeyServer], own_postgres: Callable[..., PostgresServer]
 ) -> None:
     valkey = own_valkey()
     metrics = Metrics(bench.settings(redis_url=valkey.url))

@@ -24,19 +24,19 @@ from outbox.transport import StreamTransport
 from outbox.transport.base import StreamState, side_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 GROUP = "wallet"
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
-def command(bench: Bench, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def command(bench: RelayHarness, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     addresses = {
         "DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix
     } | environment  # fmt: skip
@@ -49,7 +49,7 @@ def command(bench: Bench, *arguments: str, **environment: str) -> subprocess.Com
     )
 
 
-def look(bench: Bench) -> None:
+def look(bench: RelayHarness) -> None:
     """A relay that publishes and writes down how far the groups are."""
     relay = bench.relay(batch_rows=10, trim_seconds=0.001)
     drain(relay)
@@ -58,7 +58,7 @@ def look(bench: Bench) -> None:
     relay.close()
 
 
-def test_status_of_an_outbox_that_no_relay_has_seen(bench: Bench) -> None:
+def test_status_of_an_outbox_that_no_relay_has_seen(bench: RelayHarness) -> None:
     bench.write(3)
     bench.write(2, topic="other")
     found = status(bench.settings())
@@ -67,7 +67,7 @@ def test_status_of_an_outbox_that_no_relay_has_seen(bench: Bench) -> None:
     assert all(0 <= age < 60 for _, age in found.unsealed.values())
 
 
-def test_status_tells_the_truth_about_a_group(bench: Bench) -> None:
+def test_status_tells_the_truth_about_a_group(bench: RelayHarness) -> None:
     transport = bench.transport()
     transport.open(GROUP, [TOPIC])
     bench.write(35)
@@ -91,7 +91,7 @@ def test_status_tells_the_truth_about_a_group(bench: Bench) -> None:
     assert group.idle_seconds is not None
 
 
-def test_status_without_redis_says_what_postgresql_knows(bench: Bench) -> None:
+def test_status_without_redis_says_what_postgresql_knows(bench: RelayHarness) -> None:
     bench.transport().open(GROUP, [TOPIC])
     bench.write(25)
     look(bench)
@@ -113,7 +113,7 @@ def test_status_without_redis_says_what_postgresql_knows(bench: Bench) -> None:
     assert "NOT IN REDIS" not in shown.stdout
 
 
-def test_status_counts_dead_letters_where_the_consumers_tables_are_here(bench: Bench) -> None:
+def test_status_counts_dead_letters_where_the_consumers_tables_are_here(bench: RelayHarness) -> None:
     for name in (GROUP, "other"):
         bench.transport().open(name, [TOPIC])
     bench.write(1)
@@ -147,7 +147,7 @@ def test_status_counts_dead_letters_where_the_consumers_tables_are_here(bench: B
     assert dead("elsewhere") == {GROUP: None, "other": None}
 
 
-def test_status_shows_what_was_published_again_for_one_group_alone(bench: Bench) -> None:
+def test_status_shows_what_was_published_again_for_one_group_alone(bench: RelayHarness) -> None:
     transport, side = bench.transport(), side_stream(TOPIC, GROUP)
     transport.open(GROUP, [TOPIC])
     bench.write(25)
@@ -183,7 +183,7 @@ def test_status_shows_what_was_published_again_for_one_group_alone(bench: Bench)
     assert seen() == [(side, GROUP, 0, 0, 0, 1)], "what was put aside stays"
 
 
-def test_status_after_a_strangers_deletion_where_the_servers_lag_is_null(bench: Bench) -> None:
+def test_status_after_a_strangers_deletion_where_the_servers_lag_is_null(bench: RelayHarness) -> None:
     transport = bench.transport()
     transport.open(GROUP, [TOPIC])
     bench.write(30)
@@ -199,7 +199,7 @@ def test_status_after_a_strangers_deletion_where_the_servers_lag_is_null(bench: 
     assert group.undelivered == 30, "everything once more, since nothing was written down as acknowledged"
 
 
-def test_status_of_lost_and_unusable_streams(bench: Bench) -> None:
+def test_status_of_lost_and_unusable_streams(bench: RelayHarness) -> None:
     bench.write(5)
     bench.write(2, topic="other")
     look(bench)
@@ -213,7 +213,7 @@ def test_status_of_lost_and_unusable_streams(bench: Bench) -> None:
     assert "WRONGTYPE" in other.error
 
 
-def test_status_takes_as_long_as_there_are_streams(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_takes_as_long_as_there_are_streams(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """What must not take long is one answer of PostgreSQL, not all of them, nor what Redis is asked in between."""
     for n in range(5):
         bench.write(1, topic=f"topic{n}")
@@ -232,16 +232,16 @@ def test_status_takes_as_long_as_there_are_streams(bench: Bench, monkeypatch: py
 # --- what is paused ------------------------------------------------------------------------------------------------
 
 
-def shown(bench: Bench) -> StreamStatus:
+def shown(bench: RelayHarness) -> StreamStatus:
     """As a command sees the stream that knows nothing of the relay's settings."""
     return status(bench.settings()).streams[0]
 
 
-def paused(bench: Bench) -> str | None:
+def paused(bench: RelayHarness) -> str | None:
     return shown(bench).paused
 
 
-def taken(bench: Bench, count: int) -> None:
+def taken(bench: RelayHarness, count: int) -> None:
     """The group reads and acknowledges so many."""
     transport = bench.transport()
     while count:
@@ -250,18 +250,18 @@ def taken(bench: Bench, count: int) -> None:
         count -= len(found)
 
 
-def unacknowledged(bench: Bench) -> int:
+def unacknowledged(bench: RelayHarness) -> int:
     """Events that are there and that the group has not acknowledged, as far as it is written down."""
     found = shown(bench)
     return found.groups[0].unacknowledged - (found.unpublished or 0)
 
 
-def published(bench: Bench) -> int:
+def published(bench: RelayHarness) -> int:
     """Entries ever added to the stream."""
     return int(bench.redis.xinfo_stream(bench.key())["entries-added"])
 
 
-def looked_at(bench: Bench) -> None:
+def looked_at(bench: RelayHarness) -> None:
     """A relay has looked at the streams' groups at least twice since."""
 
     def looks() -> int:
@@ -276,7 +276,7 @@ LONG: dict[str, Any] = {"batch_rows": 5, "max_stream_length": 100, "trim_seconds
 
 
 @pytest.mark.long
-def test_status_says_paused_for_as_long_as_the_relay_is(bench: Bench) -> None:
+def test_status_says_paused_for_as_long_as_the_relay_is(bench: RelayHarness) -> None:
     """A relay in a process of its own, which is killed meanwhile; the next one goes on from where it was."""
     bench.transport().open(GROUP, [TOPIC])
     bench.write(200)
@@ -303,7 +303,7 @@ def test_status_says_paused_for_as_long_as_the_relay_is(bench: Bench) -> None:
     eventually(lambda: paused(bench) is None, 30)
 
 
-def test_a_relay_goes_on_from_the_pause_that_another_one_wrote_down(bench: Bench) -> None:
+def test_a_relay_goes_on_from_the_pause_that_another_one_wrote_down(bench: RelayHarness) -> None:
     """Also a stand-by that had looked before; and the first one where the other says that it goes on."""
     bench.transport().open(GROUP, [TOPIC])
     bench.write(5)
@@ -326,7 +326,7 @@ def test_a_relay_goes_on_from_the_pause_that_another_one_wrote_down(bench: Bench
     assert relay._streams[TOPIC].paused is None, "it has seen that the other goes on"
 
 
-def test_a_pause_that_cannot_be_written_down_is_a_pause_all_the_same(bench: Bench) -> None:
+def test_a_pause_that_cannot_be_written_down_is_a_pause_all_the_same(bench: RelayHarness) -> None:
     bench.transport().open(GROUP, [TOPIC])
     bench.write(200)
     relay = bench.relay(**LONG)
@@ -349,7 +349,7 @@ def test_a_pause_that_cannot_be_written_down_is_a_pause_all_the_same(bench: Benc
 
 def test_status_says_paused_while_memory_is_short(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey(settings={"maxmemory": "64mb", "maxmemory-policy": "noeviction"})
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         fillers: list[str] = []
 
         def fill(share: float) -> None:
@@ -384,7 +384,7 @@ def test_status_says_paused_while_memory_is_short(database_url: str, own_valkey:
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has it")
-def test_a_full_disk_is_one_line(bench: Bench) -> None:
+def test_a_full_disk_is_one_line(bench: RelayHarness) -> None:
     with Path("/dev/full").open("w") as there:
         full = subprocess.run(
             [sys.executable, "-m", "outbox", "status"],
@@ -397,7 +397,7 @@ def test_a_full_disk_is_one_line(bench: Bench) -> None:
 # --- groups ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_dead_group_is_named_and_goes_by_command_only(bench: Bench) -> None:
+def test_a_dead_group_is_named_and_goes_by_command_only(bench: RelayHarness) -> None:
     transport = bench.transport()
     for name in (GROUP, "dead"):
         transport.open(name, [TOPIC])
@@ -421,7 +421,7 @@ def test_a_dead_group_is_named_and_goes_by_command_only(bench: Bench) -> None:
         drop_group(bench.settings(), "dead")
 
 
-def test_a_group_that_only_redis_knows_goes_too(bench: Bench) -> None:
+def test_a_group_that_only_redis_knows_goes_too(bench: RelayHarness) -> None:
     """No relay has seen it yet, or its name is none that a relay writes down: it holds back trimming all the same."""
     bench.write(5)
     look(bench)
@@ -432,7 +432,7 @@ def test_a_group_that_only_redis_knows_goes_too(bench: Bench) -> None:
     assert bench.transport().inspect(TOPIC).groups == []
 
 
-def test_a_group_of_a_consumer_that_lives_is_not_dropped(bench: Bench) -> None:
+def test_a_group_of_a_consumer_that_lives_is_not_dropped(bench: RelayHarness) -> None:
     """The wrong name, perhaps: it would be made anew at once, and never get what it had not acknowledged."""
     transport = bench.transport()
     transport.open(GROUP, [TOPIC])
@@ -454,7 +454,7 @@ def test_a_group_of_a_consumer_that_lives_is_not_dropped(bench: Bench) -> None:
 def test_a_group_that_redis_does_not_drop_is_not_said_to_be_forgotten(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
-    with Bench(database_url, own_valkey().url) as bench:
+    with RelayHarness(database_url, own_valkey().url) as bench:
         bench.transport().open(GROUP, [TOPIC])
         bench.write(5)
         look(bench)

@@ -32,18 +32,22 @@ from outbox.transport import Marker, Part, StreamTransport
 from outbox.transport.base import side_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 def again(
-    bench: Bench, consumer: str | None = None, rate: float | None = None, batch_bytes: int = 2**22, **selected: Any
+    bench: RelayHarness,
+    consumer: str | None = None,
+    rate: float | None = None,
+    batch_bytes: int = 2**22,
+    **selected: Any,
 ) -> list[Step]:
     settings = bench.settings(batch_bytes=batch_bytes)
     with opened(settings) as (store, connection, transport):
@@ -56,18 +60,18 @@ def again(
         return steps
 
 
-def addresses(bench: Bench) -> dict[str, str]:
+def addresses(bench: RelayHarness) -> dict[str, str]:
     return {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix}
 
 
-def command(bench: Bench, *arguments: str) -> subprocess.CompletedProcess[str]:
+def command(bench: RelayHarness, *arguments: str) -> subprocess.CompletedProcess[str]:
     return forkserver.run(
         [sys.executable, "-m", "outbox", "replay", *arguments],
         cwd=ROOT, env=os.environ | addresses(bench), capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
     )  # fmt: skip
 
 
-def started(bench: Bench, *arguments: str, **environment: str) -> subprocess.Popen[str]:
+def started(bench: RelayHarness, *arguments: str, **environment: str) -> subprocess.Popen[str]:
     """A replay that goes on by itself; the bench ends it."""
     process = forkserver.Child(
         [sys.executable, "-m", "outbox", "replay", "--yes", *arguments],
@@ -78,7 +82,7 @@ def started(bench: Bench, *arguments: str, **environment: str) -> subprocess.Pop
     return process
 
 
-def test_who_has_processed_them_recognises_them(bench: Bench) -> None:
+def test_who_has_processed_them_recognises_them(bench: RelayHarness) -> None:
     ids = bench.write(1000) + bench.write(200)
     drain(bench.relay())
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
@@ -90,7 +94,7 @@ def test_who_has_processed_them_recognises_them(bench: Bench) -> None:
     assert bench.consume() == Counter(dict.fromkeys([*ids, *new], 1))
 
 
-def test_nothing_is_added_to_a_stream_that_another_outbox_fills(bench: Bench) -> None:
+def test_nothing_is_added_to_a_stream_that_another_outbox_fills(bench: RelayHarness) -> None:
     ids = bench.write(3)
     drain(bench.relay())
     with opened(bench.settings()) as (_, _, transport):
@@ -105,7 +109,7 @@ def test_what_is_too_large_together_comes_in_parts_and_what_is_so_alone_ends_it(
     database_url: str, own_valkey: Callable[..., ValkeyServer], consumer: str | None
 ) -> None:
     size = 2**20  # the least that it can be
-    with Bench(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as bench:
+    with RelayHarness(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as bench:
         relay = bench.relay()
         ids = []
         for _ in range(5):  # a batch each
@@ -123,7 +127,7 @@ def test_what_is_too_large_together_comes_in_parts_and_what_is_so_alone_ends_it(
 def test_what_redis_takes_may_become_less_while_it_is_published_again(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
-    with Bench(database_url, own_valkey().url) as bench:
+    with RelayHarness(database_url, own_valkey().url) as bench:
         ids = [name for _ in range(20) for name in bench.write(payload="x" * 400_000)]
         drain(bench.relay())
         settings = bench.settings()
@@ -135,7 +139,7 @@ def test_what_redis_takes_may_become_less_while_it_is_published_again(
         assert set(bench.ids()[20:]) == set(ids)
 
 
-def test_a_ledger_that_was_lost_is_filled_again(bench: Bench) -> None:
+def test_a_ledger_that_was_lost_is_filled_again(bench: RelayHarness) -> None:
     ids = bench.write(20)
     drain(bench.relay())
     bench.consume()
@@ -144,7 +148,7 @@ def test_a_ledger_that_was_lost_is_filled_again(bench: Bench) -> None:
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def test_one_consumer_alone_is_given_them(bench: Bench) -> None:
+def test_one_consumer_alone_is_given_them(bench: RelayHarness) -> None:
     ids = bench.write(30)
     drain(bench.relay())
     bench.consume()
@@ -156,7 +160,9 @@ def test_one_consumer_alone_is_given_them(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("consumer", [None, "ledger"])
-def test_a_look_at_what_is_replayed_ends_with_a_step_and_lowers_nothing(bench: Bench, consumer: str | None) -> None:
+def test_a_look_at_what_is_replayed_ends_with_a_step_and_lowers_nothing(
+    bench: RelayHarness, consumer: str | None
+) -> None:
     """Or Redis would stand still for seconds while a relay looks at a million of them."""
     bench.write(100, payload={"x": "x" * 200})
     relay = bench.relay(trim_seconds=0.001)
@@ -178,7 +184,7 @@ def test_a_look_at_what_is_replayed_ends_with_a_step_and_lowers_nothing(bench: B
     assert bench.one(acked) == 2
 
 
-def test_a_new_consumer_gets_what_the_streams_no_longer_have(bench: Bench) -> None:
+def test_a_new_consumer_gets_what_the_streams_no_longer_have(bench: RelayHarness) -> None:
     ids = bench.write(10)
     drain(bench.relay())
     bench.redis.xtrim(bench.key(), maxlen=0, approximate=False)
@@ -186,7 +192,7 @@ def test_a_new_consumer_gets_what_the_streams_no_longer_have(bench: Bench) -> No
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def test_events_are_selected(bench: Bench) -> None:
+def test_events_are_selected(bench: RelayHarness) -> None:
     first = bench.write(3, key="A")
     other = bench.write(2, key="B", type="limited")
     later = bench.write(1, topic="other", key="A")
@@ -208,7 +214,7 @@ def test_events_are_selected(bench: Bench) -> None:
         Selection(since=datetime(2026, 1, 1))
 
 
-def test_a_replay_beside_a_busy_relay_loses_nothing(bench: Bench) -> None:
+def test_a_replay_beside_a_busy_relay_loses_nothing(bench: RelayHarness) -> None:
     ids = bench.write(1000) + bench.write(500)
     relay = bench.relay(batch_rows=5, poll_min_seconds=0.001)
     drain(relay)
@@ -234,7 +240,7 @@ def test_a_replay_beside_a_busy_relay_loses_nothing(bench: Bench) -> None:
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def again_while(bench: Bench) -> int:
+def again_while(bench: RelayHarness) -> int:
     with opened(bench.settings()) as (store, connection, transport):
         last = Step(0, 0)
         for last in replay(store, connection, transport, bench.settings(), Selection()):
@@ -243,7 +249,7 @@ def again_while(bench: Bench) -> int:
         return last.events
 
 
-def test_batches_are_selected_whatever_their_windows(bench: Bench) -> None:
+def test_batches_are_selected_whatever_their_windows(bench: RelayHarness) -> None:
     """What commits late has low positions, and is in a late batch."""
     relay = bench.relay(batch_rows=3)
     for _ in range(3):
@@ -278,14 +284,14 @@ def test_batches_are_selected_whatever_their_windows(bench: Bench) -> None:
                 survey(store, connection, Selection(batches=wrong))
 
 
-def test_steps_are_bounded_in_bytes(bench: Bench) -> None:
+def test_steps_are_bounded_in_bytes(bench: RelayHarness) -> None:
     ids = bench.write(5, payload={"x": "x" * 600}) + bench.write(2, payload={"x": "x" * 5000}) + bench.write(1)
     drain(bench.relay())
     assert [step.events for step in again(bench, "x", batch_bytes=1024)] == [2, 4, 6, 7, 8]
     assert bench.ids(side_stream(TOPIC, "x")) == ids
 
 
-def test_not_faster_than_asked(bench: Bench) -> None:
+def test_not_faster_than_asked(bench: RelayHarness) -> None:
     bench.write(450)
     drain(bench.relay())
     begun = time.monotonic()
@@ -295,7 +301,7 @@ def test_not_faster_than_asked(bench: Bench) -> None:
     assert step.events == 450
 
 
-def test_a_rate_is_the_default_and_what_a_pause_cost_is_not_made_up_for(bench: Bench) -> None:
+def test_a_rate_is_the_default_and_what_a_pause_cost_is_not_made_up_for(bench: RelayHarness) -> None:
     bench.write(1000)
     bench.write(1000)
     drain(bench.relay())
@@ -315,7 +321,7 @@ def test_a_rate_is_the_default_and_what_a_pause_cost_is_not_made_up_for(bench: B
 class Running(threading.Thread):
     """A replay in a thread."""
 
-    def __init__(self, bench: Bench, consumer: str | None = None, **settings: Any) -> None:
+    def __init__(self, bench: RelayHarness, consumer: str | None = None, **settings: Any) -> None:
         super().__init__()
         self.bench, self.consumer = bench, consumer
         self.settings = bench.settings(**{"batch_bytes": 1024, **settings})
@@ -351,7 +357,7 @@ def actions(caplog: pytest.LogCaptureFixture, action: str) -> list[str]:
 
 @pytest.mark.parametrize("consumer", [pytest.param(None, marks=pytest.mark.long), "ledger"])
 def test_it_waits_for_a_stream_that_is_long_enough_and_goes_on(
-    bench: Bench, consumer: str | None, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """What is acknowledged does not count, though nobody has trimmed it yet."""
     ids = bench.write(200, payload={"x": "x" * 80})
@@ -380,7 +386,7 @@ def test_it_waits_for_a_stream_that_is_long_enough_and_goes_on(
 def test_it_waits_while_memory_is_full_says_so_and_can_be_stopped(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
-    with Bench(database_url, own_valkey().url) as bench:
+    with RelayHarness(database_url, own_valkey().url) as bench:
         ids = bench.write(60, payload={"x": "x" * 80})
         drain(bench.relay())
         used = bench.redis.info("memory")["used_memory"]
@@ -401,7 +407,9 @@ def test_it_waits_while_memory_is_full_says_so_and_can_be_stopped(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-def test_a_signal_ends_it_between_steps_and_the_command_it_prints_goes_on(bench: Bench, number: signal.Signals) -> None:
+def test_a_signal_ends_it_between_steps_and_the_command_it_prints_goes_on(
+    bench: RelayHarness, number: signal.Signals
+) -> None:
     ids = bench.write(500) + bench.write(1, topic="other")
     drain(bench.relay())
     until = "2100-01-01 00:00+00:00"
@@ -436,7 +444,7 @@ with opened(settings) as (store, connection, transport):
 
 
 @pytest.mark.long
-def test_killed_at_any_point_and_continued_leaves_nothing_out(bench: Bench) -> None:
+def test_killed_at_any_point_and_continued_leaves_nothing_out(bench: RelayHarness) -> None:
     ids = bench.write(400, payload={"x": "x" * 200})
     drain(bench.relay())
     after, kills = 0, 0
@@ -464,7 +472,7 @@ def test_killed_at_any_point_and_continued_leaves_nothing_out(bench: Bench) -> N
 def test_it_waits_for_redis_and_goes_on(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     """It dies and comes back with everything; what was added twice is known by its id."""
     server = own_valkey(settings={"appendonly": "yes", "appendfsync": "always"})
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         ids = bench.write(1000)
         drain(bench.relay())
         bench.consume()
@@ -494,7 +502,7 @@ def test_what_redis_forgets_meanwhile_is_published_anew(
 ) -> None:
     """Also what it forgets after the last step, before the end; and where a relay has been there before us."""
     server = own_valkey()
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         ids = bench.write(100, payload={"x": "x" * 200})
         drain(bench.relay())
         bench.consume()
@@ -526,7 +534,7 @@ def test_what_redis_forgets_meanwhile_is_published_anew(
 
 @pytest.mark.parametrize("consumer", [None, "x"])
 def test_what_redis_forgets_of_the_last_steps_is_seen(
-    bench: Bench, consumer: str | None, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As after a crash with appendfsync everysec, or a failover to a replica that was behind."""
     ids = bench.write(100, payload={"x": "x" * 200})
@@ -550,7 +558,7 @@ def test_what_redis_forgets_of_the_last_steps_is_seen(
 
 
 @pytest.mark.parametrize("consumer", [None, "x"])
-def test_two_at_once(bench: Bench, consumer: str | None, caplog: pytest.LogCaptureFixture) -> None:
+def test_two_at_once(bench: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture) -> None:
     """Each adds a step between the other's look at the marker and what it adds."""
     ids = bench.write(100, payload={"x": "x" * 200})
     drain(bench.relay())
@@ -575,7 +583,7 @@ def test_two_at_once(bench: Bench, consumer: str | None, caplog: pytest.LogCaptu
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def test_a_stream_that_cannot_be_used_ends_it_with_the_command_to_go_on(bench: Bench) -> None:
+def test_a_stream_that_cannot_be_used_ends_it_with_the_command_to_go_on(bench: RelayHarness) -> None:
     bench.write(3)
     drain(bench.relay())
     bench.redis.set(bench.key(side_stream(TOPIC, "x")), "no stream")
@@ -588,7 +596,7 @@ def test_a_stream_that_cannot_be_used_ends_it_with_the_command_to_go_on(bench: B
 # --- the command ---------------------------------------------------------------------------------------------------
 
 
-def test_the_command_says_first_and_does_it_when_told(bench: Bench) -> None:
+def test_the_command_says_first_and_does_it_when_told(bench: RelayHarness) -> None:
     ids = bench.write(5)
     bench.write(2, topic="other")
     drain(bench.relay())
@@ -617,7 +625,7 @@ def test_the_command_says_first_and_does_it_when_told(bench: Bench) -> None:
         )
 
 
-def test_what_is_recorded_meanwhile_is_not_replayed(bench: Bench) -> None:
+def test_what_is_recorded_meanwhile_is_not_replayed(bench: RelayHarness) -> None:
     """It was not asked about, and where producers are as fast as the rate it would have no end."""
     ids = bench.write(300)
     drain(bench.relay())
@@ -633,7 +641,7 @@ def test_what_is_recorded_meanwhile_is_not_replayed(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])
-def test_at_a_terminal_it_asks_and_shows_a_bar(bench: Bench, answer: str) -> None:
+def test_at_a_terminal_it_asks_and_shows_a_bar(bench: RelayHarness, answer: str) -> None:
     bench.write(5)
     drain(bench.relay())
     ours, theirs = pty.openpty()

@@ -17,22 +17,22 @@ from outbox import Event
 from outbox.cli import app, completion
 from outbox.operations.trace import Trace, newest_events, trace
 from outbox.transport import ListTransport
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
 ABSENT = uuid.UUID("0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11")
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
-def look(bench: Bench, event_id: str, **options: Any) -> Trace:
+def look(bench: RelayHarness, event_id: str, **options: Any) -> Trace:
     return trace(bench.settings(), uuid.UUID(event_id), **options)
 
 
-def run(bench: Bench, *words: str) -> Result:
+def run(bench: RelayHarness, *words: str) -> Result:
     """The command, in this process."""
     where = {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix}
     return CliRunner().invoke(app, ["trace", *words], env=where)
@@ -42,7 +42,7 @@ def states(found: Trace) -> list[tuple[str, str]]:
     return [(step.place, step.state) for step in found.steps]
 
 
-def consume(bench: Bench, handler: Any, topic: str = TOPIC) -> None:
+def consume(bench: RelayHarness, handler: Any, topic: str = TOPIC) -> None:
     consumer = Consumer("wallet", topics=[topic])
     consumer.on("credited")(handler)
     settings: dict[str, Any] = {
@@ -56,7 +56,7 @@ def consume(bench: Bench, handler: Any, topic: str = TOPIC) -> None:
     worker.close()
 
 
-def test_an_event_on_its_way(bench: Bench) -> None:
+def test_an_event_on_its_way(bench: RelayHarness) -> None:
     """Recorded, sealed, published, read, applied: each time the last line is what comes next."""
     bench.write(30)
     (event_id,) = bench.write(1, key="B")
@@ -92,7 +92,7 @@ def test_an_event_on_its_way(bench: Bench) -> None:
     assert found.payload == b'{"n":1}'
 
 
-def test_what_went_wrong_is_told_with_what_to_do(bench: Bench) -> None:
+def test_what_went_wrong_is_told_with_what_to_do(bench: RelayHarness) -> None:
     def fail(event: Any, session: Any) -> None:
         raise ValueError("no such wallet")
 
@@ -121,7 +121,7 @@ def test_what_went_wrong_is_told_with_what_to_do(bench: Bench) -> None:
     assert "\x1b" not in shown
 
 
-def test_an_event_that_nobody_knows(bench: Bench) -> None:
+def test_an_event_that_nobody_knows(bench: RelayHarness) -> None:
     bench.write(3)
     done = run(bench, str(ABSENT))
     assert (done.exit_code, done.stderr) == (3, "")
@@ -130,7 +130,7 @@ def test_an_event_that_nobody_knows(bench: Bench) -> None:
     assert "rolled back" in found.steps[-1].do
 
 
-def test_an_id_that_does_not_say_when_it_was_made(bench: Bench) -> None:
+def test_an_id_that_does_not_say_when_it_was_made(bench: RelayHarness) -> None:
     bench.write(5)
     event_id = uuid.uuid4()
     bench.write(1, id=event_id)
@@ -138,7 +138,7 @@ def test_an_id_that_does_not_say_when_it_was_made(bench: Bench) -> None:
     assert look(bench, str(event_id)).event is not None
 
 
-def test_an_event_whose_transaction_committed_late(bench: Bench) -> None:
+def test_an_event_whose_transaction_committed_late(bench: RelayHarness) -> None:
     """Its position is before those of batches that were sealed long before its own."""
     late = bench.connect()
     (event_id,) = bench.write(1, late)
@@ -161,7 +161,7 @@ def test_an_event_whose_transaction_committed_late(bench: Bench) -> None:
     assert (found.sealed, found.batch, states(found)[1]) == (True, None, ("relay", "done"))
 
 
-def test_a_job(bench: Bench) -> None:
+def test_a_job(bench: RelayHarness) -> None:
     (event_id,) = bench.write(1, topic="queue/mail")
     drain(bench.relay())
     found = look(bench, event_id)
@@ -179,7 +179,7 @@ def test_a_job(bench: Bench) -> None:
     assert (found.event, found.known, states(found)) == (None, True, [("queue", "done"), ("queue", "open")])
 
 
-def test_an_event_that_redis_has_lost_or_trimmed(bench: Bench) -> None:
+def test_an_event_that_redis_has_lost_or_trimmed(bench: RelayHarness) -> None:
     bench.transport().open("wallet", [TOPIC])
     (event_id,) = bench.write(1)
     drain(bench.relay())
@@ -192,7 +192,7 @@ def test_an_event_that_redis_has_lost_or_trimmed(bench: Bench) -> None:
     assert ("stream", "unknown") in states(without)
 
 
-def test_the_command(bench: Bench) -> None:
+def test_the_command(bench: RelayHarness) -> None:
     (event_id,) = bench.write(1, payload={"secret": 1})
     drain(bench.relay())
     done = run(bench, event_id)
@@ -205,7 +205,7 @@ def test_the_command(bench: Bench) -> None:
     assert json.loads(run(bench, event_id, "--json", "--payload").stdout)["payload"] == '{"secret":1}'
 
 
-def test_events_are_found_by_topic_and_key(bench: Bench) -> None:
+def test_events_are_found_by_topic_and_key(bench: RelayHarness) -> None:
     bench.write(25, key="8")
     written = bench.write(25, key="9")
     bench.write(1, key="9", topic="other")
@@ -221,7 +221,7 @@ def test_events_are_found_by_topic_and_key(bench: Bench) -> None:
         assert "say which" in str(run(bench, *words).exception)
 
 
-def test_tab_completes_names_that_the_database_knows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tab_completes_names_that_the_database_knows(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.transport().open("reports", [TOPIC])
     bench.write(1)
     bench.write(1, topic="queue/mail")

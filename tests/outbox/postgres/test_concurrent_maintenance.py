@@ -15,8 +15,8 @@ from outbox.postgres import schema as schemas
 from outbox.relay.retention import drop_old
 from outbox.retry import Stop
 from outbox.store import Store
-from tests.support.relay_harness import Bench
-from tests.support.waiting import eventually, has_counted, lasting
+from tests.support.relay_harness import RelayHarness
+from tests.support.waiting import eventually, fault_seconds, flush_statistics
 
 #: Sessions that have been waiting for a lock for longer than anybody may hold one that others need, and all sessions.
 _SAMPLES = """
@@ -27,14 +27,14 @@ _SAMPLES = """
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 @pytest.mark.long
 @pytest.mark.timeout(500)
-def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: Bench) -> None:
+def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) -> None:
     """Ten seconds instead of five minutes, at the case's 50 events/s; but the cleaners do not rest, and nothing is kept, so
     that there is as much to drop and to make as there can be. So somebody always waits for some milliseconds, and what is
     counted are those who wait for longer."""
@@ -67,7 +67,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: Bench) -> None
             run(lambda: _clean(bench, stop))
         eventually(lambda: bench.one("SELECT count(*) FROM public.outbox_batch") > 0, 20)
         before = bench.one(_DEADLOCKS)
-        samples, until, due = [], time.monotonic() + lasting(10, 300), time.monotonic()
+        samples, until, due = [], time.monotonic() + fault_seconds(10, 300), time.monotonic()
         while time.monotonic() < until:
             samples.append(bench.one(_SAMPLES))
             if time.monotonic() >= due:
@@ -80,7 +80,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: Bench) -> None
         assert sum(waiting > 2 for waiting, _ in samples) <= len(samples) / 20
         assert max(sessions for _, sessions in samples) <= 11 + len(threads)
         eventually(lambda: set(bench.outbox()) <= set(bench.ids()), 20)
-    has_counted(bench.db)
+    flush_statistics(bench.db)
     assert bench.one(_DEADLOCKS) == before
     assert failures == []
 
@@ -88,7 +88,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: Bench) -> None
 _DEADLOCKS = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()"
 
 
-def _clean(bench: Bench, stop: Stop) -> None:
+def _clean(bench: RelayHarness, stop: Stop) -> None:
     """What relays and consumers do every minute, without a pause, on a connection of its own."""
     store, ledger = Store(), Ledger("ledger")
     with schemas.connect(bench.database_url, "cleaner", autocommit=True) as connection:
@@ -104,7 +104,7 @@ def _clean(bench: Bench, stop: Stop) -> None:
             time.sleep(0.01)
 
 
-def test_the_sample_sees_a_session_that_waits(bench: Bench) -> None:
+def test_the_sample_sees_a_session_that_waits(bench: RelayHarness) -> None:
     with psycopg.connect(bench.database_url) as held, psycopg.connect(bench.database_url) as waits:
         held.execute("LOCK TABLE public.outbox")
         thread = threading.Thread(target=lambda: waits.execute("LOCK TABLE public.outbox"))

@@ -24,15 +24,15 @@ from outbox.postgres.partitions import Partition, Partitions
 from outbox.store import Store
 from tests.support.catalog import existing_partitions
 from tests.support.partitions import age, relay
-from tests.support.relay_harness import TABLES, TOPIC, Bench, drain, ledger
+from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
 DAY = 86_400_000
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         made.db.execute(TABLES)
         yield made
 
@@ -43,7 +43,7 @@ def logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
         yield
 
 
-def names(bench: Bench, table: str = "outbox") -> list[str]:
+def names(bench: RelayHarness, table: str = "outbox") -> list[str]:
     return existing_partitions(bench.db, "public", table)
 
 
@@ -53,7 +53,7 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [action for action in actions if "partition" in action and action != "partitions_made"]
 
 
-def consume(bench: Bench, rounds: int = 2) -> None:
+def consume(bench: RelayHarness, rounds: int = 2) -> None:
     """A worker from start to end that looks after the ledger in every round."""
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     worker = Worker(ledger, ConsumerSettings(**given, block_seconds=0.01))  # type: ignore[arg-type]
@@ -63,7 +63,9 @@ def consume(bench: Bench, rounds: int = 2) -> None:
     worker.close()
 
 
-def test_a_detached_partition_ends_no_relay_and_is_said_once(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_detached_partition_ends_no_relay_and_is_said_once(
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     bench.write(1)
     relay(bench)
     bench.db.execute("ALTER TABLE public.outbox DETACH PARTITION public.outbox_3000_4000")
@@ -80,7 +82,9 @@ def test_a_detached_partition_ends_no_relay_and_is_said_once(bench: Bench, caplo
     assert bench.one("SELECT count(*) FROM ONLY public.outbox_default") == 502, "of the range that is left out"
 
 
-def test_partitions_of_anothers_making_are_used_and_gone_around(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_partitions_of_anothers_making_are_used_and_gone_around(
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     """Other names, another width in the middle, one far away, one in another schema, an open end."""
     bench.db.execute("""
         CREATE SCHEMA attic;
@@ -110,7 +114,7 @@ def test_partitions_of_anothers_making_are_used_and_gone_around(bench: Bench, ca
 
 
 def test_a_default_partition_that_is_missing_is_said_and_partitions_are_made_all_the_same(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.write(3)
     bench.db.execute("ALTER TABLE public.outbox DETACH PARTITION public.outbox_default")
@@ -131,7 +135,7 @@ def test_a_default_partition_that_is_missing_is_said_and_partitions_are_made_all
     assert bench.one("SELECT count(*) FROM public.outbox_default") == 3, "what is detached is not ours to delete"
 
 
-def test_a_default_partition_of_another_name_is_used(bench: Bench) -> None:
+def test_a_default_partition_of_another_name_is_used(bench: RelayHarness) -> None:
     bench.db.execute("ALTER TABLE public.outbox_default RENAME TO rest")
     bench.write(3)
     assert Store().make_partitions(bench.db, 1000, 1) == 2
@@ -143,7 +147,7 @@ def test_a_default_partition_of_another_name_is_used(bench: Bench) -> None:
     assert bench.one("SELECT count(*) FROM public.rest") == 0
 
 
-def test_a_server_that_refuses_partitions_stops_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_server_that_refuses_partitions_stops_nothing(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     bench.db.execute("""
         CREATE FUNCTION public.refuse() RETURNS event_trigger LANGUAGE plpgsql AS
             $$ BEGIN RAISE EXCEPTION 'not in this house'; END $$;
@@ -164,7 +168,7 @@ def test_a_server_that_refuses_partitions_stops_nothing(bench: Bench, caplog: py
 
 @pytest.mark.long
 def test_a_partition_that_cannot_be_attached_in_time_is_tried_less_and_less_often(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As beside a default partition of many millions of rows: PostgreSQL looks through it, and writers wait."""
     bench.db.execute("""
@@ -188,7 +192,7 @@ def test_a_partition_that_cannot_be_attached_in_time_is_tried_less_and_less_ofte
 
 
 def test_a_partition_that_something_depends_on_keeps_no_other_one(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     Store().make_partitions(bench.db, 1000, 3)
     bench.db.execute("CREATE VIEW public.report AS SELECT count(*) FROM public.outbox_0_1000")
@@ -201,7 +205,7 @@ def test_a_partition_that_something_depends_on_keeps_no_other_one(
 
 
 def test_what_is_detached_with_events_that_redis_lost_holds_nothing_up(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nobody has acknowledged them, and Redis has lost its stream: the batches lack events, and the rest is published."""
     Store().make_partitions(bench.db, 1000, 3)
@@ -222,7 +226,7 @@ def test_what_is_detached_with_events_that_redis_lost_holds_nothing_up(
     assert "rows_missing" not in {getattr(r, "action", "") for r in caplog.records}, "and nothing is published again"
 
 
-def test_the_ledgers_partitions_of_anothers_making(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_ledgers_partitions_of_anothers_making(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """The newest is detached, one of another name is attached, and one by hand whose bounds are within milliseconds."""
     bench.write(3)
     relay(bench)
@@ -253,7 +257,7 @@ def test_the_ledgers_partitions_of_anothers_making(bench: Bench, caplog: pytest.
     assert bench.one("SELECT to_regclass(%s) IS NOT NULL", f"public.{newest}"), "what is detached is left alone"
 
 
-def test_a_ledger_without_a_default_partition(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_ledger_without_a_default_partition(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     bench.db.execute("ALTER TABLE public.processed_messages DETACH PARTITION public.processed_messages_default")
     bench.write(3)
     relay(bench)
@@ -275,7 +279,7 @@ def test_a_ledger_without_a_default_partition(bench: Bench, caplog: pytest.LogCa
     worker.close()
 
 
-def test_a_partition_of_another_owner_is_passed_over(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_partition_of_another_owner_is_passed_over(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     role = f"relay_{secrets.token_hex(4)}"
     bench.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")  # type: ignore[arg-type]
     try:
@@ -298,7 +302,7 @@ def test_a_partition_of_another_owner_is_passed_over(bench: Bench, caplog: pytes
         bench.db.execute(f"DROP OWNED BY {role} CASCADE; DROP ROLE {role}")  # type: ignore[arg-type]
 
 
-def test_what_is_detached_at_the_last_moment_is_not_dropped(bench: Bench) -> None:
+def test_what_is_detached_at_the_last_moment_is_not_dropped(bench: RelayHarness) -> None:
     Store().make_partitions(bench.db, 1000, 1)
     asked: list[Partition] = []
 
@@ -318,7 +322,7 @@ def test_another_tablespace_makes_no_difference(
 ) -> None:
     database = own_postgres()
     schema.upgrade(database.url, "outbox")
-    with Bench(database.url, redis_url, prefix) as bench:
+    with RelayHarness(database.url, redis_url, prefix) as bench:
         Store().make_partitions(bench.db, 1000, 2)
         bench.db.execute("SET allow_in_place_tablespaces = on")
         bench.db.execute("CREATE TABLESPACE elsewhere LOCATION ''")
@@ -332,7 +336,7 @@ def test_another_tablespace_makes_no_difference(
 
 
 def test_partitions_are_left_to_the_one_that_makes_or_drops_them(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The other is halfway: it holds the lock that says so."""
     store, partitions = Store(), Partitions("public", "outbox", "position")
@@ -349,7 +353,9 @@ def test_partitions_are_left_to_the_one_that_makes_or_drops_them(
 
 
 @pytest.mark.parametrize("at", ["_owner", "present"], ids=["making one", "dropping one"])
-def test_writers_do_not_wait_for_a_process_that_freezes(bench: Bench, monkeypatch: pytest.MonkeyPatch, at: str) -> None:
+def test_writers_do_not_wait_for_a_process_that_freezes(
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, at: str
+) -> None:
     """It has the lock that everybody's writing waits for. PostgreSQL ends its session; when it goes on, it begins anew."""
     bench.db.execute("SET statement_timeout = '20s'")
     partitions, frozen = Partitions("public", "outbox", "position"), []

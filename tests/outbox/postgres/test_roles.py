@@ -29,12 +29,12 @@ from outbox.metrics import Metrics
 from outbox.postgres import schema
 from outbox.store import Store
 from tests.support.partitions import age, relay
-from tests.support.relay_harness import ROOT, TABLES, TOPIC, Bench, clerk, drain, ledger
+from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, clerk, drain, ledger
 
 KINDS = ("writer", "relay", "consumer", "operator", "monitor")
 
 
-class Office(Bench):
+class Office(RelayHarness):
     """A bench whose people and processes have roles of their own: two of each kind, since roles are shared."""
 
     def __init__(self, *where: str) -> None:

@@ -23,18 +23,18 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.transport import StreamTransport
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually, stops_within
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         made.make_tables()
         yield made
 
 
-def test_o_04_three_relays_of_which_one_is_paused_twice(bench: Bench) -> None:
+def test_o_04_three_relays_of_which_one_is_paused_twice(bench: RelayHarness) -> None:
     """Paused for the time of twenty transactions, and not surely with a batch in hand: for that see the next test."""
     relays = [bench.start(OUTBOX_BATCH_ROWS="5") for _ in range(3)]
     eventually(lambda: bench.relays_connected() == 3, 30)
@@ -70,7 +70,7 @@ class Held(StreamTransport):
         return super().publish(parts)
 
 
-def test_o_04_a_relay_paused_between_seal_and_publish(bench: Bench) -> None:
+def test_o_04_a_relay_paused_between_seal_and_publish(bench: RelayHarness) -> None:
     """Twice. The other relay publishes what the paused one holds, and goes on; what comes late is not added."""
 
     def record_versions(first: int, last: int) -> None:
@@ -101,7 +101,7 @@ def test_o_04_a_relay_paused_between_seal_and_publish(bench: Bench) -> None:
     assert bench.dead() == 0
 
 
-def test_o_09_killed_after_publishing_before_it_knew(bench: Bench) -> None:
+def test_o_09_killed_after_publishing_before_it_knew(bench: RelayHarness) -> None:
     for _ in range(5):
         bench.write()
         dying = bench.start("tests.support.relay_harness")
@@ -112,7 +112,7 @@ def test_o_09_killed_after_publishing_before_it_knew(bench: Bench) -> None:
 
 
 @pytest.mark.long
-def test_o_09_killed_at_random(bench: Bench) -> None:
+def test_o_09_killed_at_random(bench: RelayHarness) -> None:
     rnd = random.Random(9)
     bench.fill(3000)
     for _ in range(4):
@@ -126,7 +126,7 @@ def test_o_09_killed_at_random(bench: Bench) -> None:
     assert bench.ids() == bench.outbox()
 
 
-def test_o_10_four_relays_publish_nothing_twice(bench: Bench) -> None:
+def test_o_10_four_relays_publish_nothing_twice(bench: RelayHarness) -> None:
     relays = [bench.start(OUTBOX_BATCH_ROWS="50") for _ in range(4)]
     eventually(lambda: bench.relays_connected() == 4, 30)
     for number in range(20):
@@ -147,7 +147,7 @@ def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeySe
     Our client does not retry, so that the relay looks what is there; one that retries sends the whole publish again.
     """
     server = own_valkey()
-    with Bench(database_url, server.url) as bench, Proxy(port_of(server.url)) as proxy:
+    with RelayHarness(database_url, server.url) as bench, Proxy(port_of(server.url)) as proxy:
         address = through(proxy, server.url)
         if retries:
             lost_on_the_way = [redis.ConnectionError, redis.TimeoutError]
@@ -187,7 +187,7 @@ def test_sigterm_ends_a_relay_whose_redis_hangs(
 ) -> None:
     """Within OUTBOX_REDIS_TIMEOUT_SECONDS and one more: it waits for the answer at hand, and for no other one."""
     server = own_valkey()
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
 
         def hanging() -> subprocess.Popen[bytes]:
             server.resume()
@@ -208,7 +208,7 @@ def test_sigterm_ends_a_relay_whose_redis_hangs(
             server.resume()
 
 
-def test_relays_in_threads_race_for_every_batch(bench: Bench) -> None:
+def test_relays_in_threads_race_for_every_batch(bench: RelayHarness) -> None:
     """No process start in the way: four relays loop without a pause while writers write; order is that of commits."""
     done, failures = threading.Event(), []
 

@@ -15,21 +15,21 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import GroupLost
 from outbox.store import Store
 from outbox.transport import Marker, Router
-from tests.support.relay_harness import Bench, drain
+from tests.support.relay_harness import RelayHarness, drain
 
 GROUP, MAIL = "mailer", "queue/mail"
 
 
 @pytest.fixture
-def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[Bench]:
-    with Bench(database_url, own_valkey().url, "q:") as made:
+def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, own_valkey().url, "q:") as made:
         yield made
 
 
 class Site:
     """A relay that looks after everything in every round, and a pool of workers."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: RelayHarness) -> None:
         self.bench, self.done = bench, Counter[str]()
         self.transport = Router.from_url(bench.redis_url, prefix=bench.prefix, timeout_seconds=2)
         self.begin_anew()
@@ -70,7 +70,7 @@ class Site:
 
 
 @pytest.fixture
-def site(bench: Bench) -> Iterator[Site]:
+def site(bench: RelayHarness) -> Iterator[Site]:
     found = Site(bench)
     found.transport.open(GROUP, [MAIL])
     yield found

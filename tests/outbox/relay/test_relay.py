@@ -51,20 +51,20 @@ from outbox.telemetry import (
 )
 from outbox.transport import Marker, Part, StreamTransport
 from outbox.transport.base import stream_of
-from tests.support.relay_harness import TOPIC, Bench, drain, version_order
-from tests.support.waiting import eventually, has_counted, stops_within
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, version_order
+from tests.support.waiting import eventually, flush_statistics, stops_within
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 # --- rounds ---
 
 
-def test_counts_of_a_round(bench: Bench) -> None:
+def test_counts_of_a_round(bench: RelayHarness) -> None:
     relay = bench.relay(batch_rows=4)
     assert relay.run_once() == Counts()
     bench.write(10)
@@ -75,7 +75,7 @@ def test_counts_of_a_round(bench: Bench) -> None:
     assert relay.run_once() == Counts(repaired=10)
 
 
-def test_streams_are_looked_at_however_much_is_new(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_streams_are_looked_at_however_much_is_new(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relays, "_CATCH_UP_SECONDS", 0)
     relay = bench.relay(batch_rows=1, check_seconds=0.001)
     bench.write(50)
@@ -83,7 +83,7 @@ def test_streams_are_looked_at_however_much_is_new(bench: Bench, monkeypatch: py
     assert 0 < counts.sealed == counts.published < 50
 
 
-def test_a_long_repair_goes_on_in_the_next_rounds(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_repair_goes_on_in_the_next_rounds(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = bench.relay(batch_rows=1, check_seconds=60)
     bench.write(5)
     relay.run_once()
@@ -96,7 +96,7 @@ def test_a_long_repair_goes_on_in_the_next_rounds(bench: Bench, monkeypatch: pyt
     assert bench.ids() == bench.outbox()
 
 
-def test_a_long_repair_is_no_standstill(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_repair_is_no_standstill(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[int] = []
     relay = bench.relay(batch_rows=1)
     bench.write(5)
@@ -114,7 +114,7 @@ def test_a_long_repair_is_no_standstill(bench: Bench, monkeypatch: pytest.Monkey
     [(Counts(standing_by=True), 7), (Counts(sealed=1), 0.01), (Counts(repaired=1), 0.01), (Counts(), 0.5)],
 )
 def test_a_relay_looks_again_soon_where_there_was_something(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
 ) -> None:
     relay = bench.relay(check_seconds=7, poll_min_seconds=0.01, poll_max_seconds=0.5)
     clock, pauses = count(step=10), list[float]()
@@ -131,7 +131,7 @@ def test_a_relay_looks_again_soon_where_there_was_something(
     assert pauses == [pause]
 
 
-def test_what_is_closed_leaves_no_session(bench: Bench) -> None:
+def test_what_is_closed_leaves_no_session(bench: RelayHarness) -> None:
     relay = bench.relay()
     relay.run_once()
     connection = relay._connection
@@ -140,7 +140,7 @@ def test_what_is_closed_leaves_no_session(bench: Bench) -> None:
     assert connection.closed
 
 
-def test_batches_for_many_streams_are_larger(bench: Bench) -> None:
+def test_batches_for_many_streams_are_larger(bench: RelayHarness) -> None:
     relay = bench.relay(batch_rows=4)
     with bench.db.transaction():
         record(bench.db, *(bench.event(topic=f"{TOPIC}-{n % 5}") for n in range(44)))
@@ -150,7 +150,7 @@ def test_batches_for_many_streams_are_larger(bench: Bench) -> None:
     assert sizes[1:] == [16, 16, 8], "four of each stream"
 
 
-def test_everything_of_an_event_reaches_the_wire_exactly(bench: Bench) -> None:
+def test_everything_of_an_event_reaches_the_wire_exactly(bench: RelayHarness) -> None:
     raw = bytes(range(256))
     full = bench.event(
         key="é:{}",
@@ -184,14 +184,14 @@ def test_everything_of_an_event_reaches_the_wire_exactly(bench: Bench) -> None:
     assert label.startswith(b"1:")
 
 
-def test_a_new_relay_goes_on_where_the_last_one_was(bench: Bench) -> None:
+def test_a_new_relay_goes_on_where_the_last_one_was(bench: RelayHarness) -> None:
     for _ in range(3):
         bench.write(5)
         assert drain(bench.relay(batch_rows=2)) == Counts(sealed=5, published=5)
     assert bench.ids() == bench.outbox()
 
 
-def test_a_sealed_batch_that_nobody_published_is_published(bench: Bench) -> None:
+def test_a_sealed_batch_that_nobody_published_is_published(bench: RelayHarness) -> None:
     """As when a relay dies between the two."""
 
     class Unreachable(StreamTransport):
@@ -207,7 +207,7 @@ def test_a_sealed_batch_that_nobody_published_is_published(bench: Bench) -> None
     assert bench.ids() == bench.outbox()
 
 
-def test_two_relays_of_which_one_seals_the_other_stands_by(bench: Bench) -> None:
+def test_two_relays_of_which_one_seals_the_other_stands_by(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     first, second = bench.relay(batch_rows=5), bench.relay(batch_rows=5, observer=seen.append)
     drain(first), drain(second)
@@ -226,7 +226,7 @@ def test_nothing_of_the_outbox_is_updated_or_deleted_and_little_wal_is_written(
 ) -> None:
     url = own_postgres(settings={"autovacuum": "off", "full_page_writes": "off"}).url
     schemas.upgrade(url, "outbox")
-    with Bench(url, redis_url, prefix) as bench:
+    with RelayHarness(url, redis_url, prefix) as bench:
         relay = bench.relay()
         drain(relay)
         bench.fill(20_000)
@@ -234,7 +234,7 @@ def test_nothing_of_the_outbox_is_updated_or_deleted_and_little_wal_is_written(
         assert drain(relay).published == 20_000
         written = bench.one("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", before)
         assert written < 64 * 20_000, written
-        has_counted(bench.db)
+        flush_statistics(bench.db)
         touched = "SELECT sum(n_tup_upd + n_tup_del), sum(n_tup_ins) FROM pg_stat_user_tables WHERE relname ~ '^outbox_(def|[0-9])'"
         assert bench.one(touched) == (0, 20_000)
         assert bench.ids() == bench.outbox()
@@ -243,7 +243,7 @@ def test_nothing_of_the_outbox_is_updated_or_deleted_and_little_wal_is_written(
 # --- running and stopping ---
 
 
-def test_run_publishes_until_stop(bench: Bench) -> None:
+def test_run_publishes_until_stop(bench: RelayHarness) -> None:
     relay = bench.relay()
     thread = threading.Thread(target=relay.run)
     thread.start()
@@ -257,7 +257,7 @@ def test_run_publishes_until_stop(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("load", [False, True], ids=["idle", "under load"])
-def test_sigterm_ends_the_command_within_two_seconds(bench: Bench, load: bool) -> None:
+def test_sigterm_ends_the_command_within_two_seconds(bench: RelayHarness, load: bool) -> None:
     if load:
         bench.fill(100_000)
 
@@ -278,31 +278,33 @@ def test_sigterm_ends_the_command_within_two_seconds(bench: Bench, load: bool) -
 # --- catching up ---
 
 
-def delete_marker(bench: Bench) -> None:
+def delete_marker(bench: RelayHarness) -> None:
     bench.redis.delete(f"{bench.key()}:relay")
 
 
-def delete_stream(bench: Bench) -> None:
+def delete_stream(bench: RelayHarness) -> None:
     bench.redis.delete(bench.key())
 
 
-def delete_both(bench: Bench) -> None:
+def delete_both(bench: RelayHarness) -> None:
     bench.redis.delete(bench.key(), f"{bench.key()}:relay")
 
 
-def remake_stream(bench: Bench) -> None:
+def remake_stream(bench: RelayHarness) -> None:
     """A consumer that finds its group gone makes it again."""
     bench.redis.delete(bench.key())
     bench.redis.xgroup_create(bench.key(), "group", id="0", mkstream=True)
 
 
-def break_marker(bench: Bench) -> None:
+def break_marker(bench: RelayHarness) -> None:
     bench.redis.hset(f"{bench.key()}:relay", "batch", "nonsense")
 
 
 @pytest.mark.parametrize("lose", [delete_marker, delete_stream, delete_both, remake_stream, break_marker])
 @pytest.mark.parametrize("fresh", [False, True], ids=["same relay", "new relay"])
-def test_whatever_is_lost_is_published_again(bench: Bench, lose: Callable[[Bench], None], fresh: bool) -> None:
+def test_whatever_is_lost_is_published_again(
+    bench: RelayHarness, lose: Callable[[RelayHarness], None], fresh: bool
+) -> None:
     relay = bench.relay(batch_rows=3)
     bench.write(10)
     drain(relay)
@@ -317,7 +319,7 @@ def test_whatever_is_lost_is_published_again(bench: Bench, lose: Callable[[Bench
     assert relay.run_once() == Counts()
 
 
-def test_a_loss_is_found_by_the_next_publish_too(bench: Bench) -> None:
+def test_a_loss_is_found_by_the_next_publish_too(bench: RelayHarness) -> None:
     relay = bench.relay(check_seconds=60)
     bench.write(5)
     drain(relay)
@@ -328,7 +330,7 @@ def test_a_loss_is_found_by_the_next_publish_too(bench: Bench) -> None:
     assert bench.ids() == bench.outbox()
 
 
-def test_an_older_marker_is_gone_on_from(bench: Bench) -> None:
+def test_an_older_marker_is_gone_on_from(bench: RelayHarness) -> None:
     """As after a failover to a replica that was behind: stream and marker of an earlier moment."""
     relay = bench.relay(batch_rows=3)
     bench.write(6)
@@ -343,7 +345,7 @@ def test_an_older_marker_is_gone_on_from(bench: Bench) -> None:
     assert bench.ids() == bench.outbox()
 
 
-def test_a_stream_of_the_wrong_type_holds_no_other_back(bench: Bench) -> None:
+def test_a_stream_of_the_wrong_type_holds_no_other_back(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = bench.relay(observer=seen.append, check_seconds=60)
     bench.redis.set(bench.key("bad"), "x")
@@ -363,7 +365,7 @@ def test_a_stream_of_the_wrong_type_holds_no_other_back(bench: Bench) -> None:
 
 def test_o_48_script_flush(own_valkey: Callable[..., ValkeyServer], database_url: str) -> None:
     server = own_valkey()
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         relay = bench.relay()
         for number in range(6):
             bench.write(3)
@@ -380,7 +382,7 @@ def test_o_48_script_flush(own_valkey: Callable[..., ValkeyServer], database_url
 # --- lanes ---
 
 
-def test_lanes_keep_each_key_in_order_and_cannot_be_changed(bench: Bench) -> None:
+def test_lanes_keep_each_key_in_order_and_cannot_be_changed(bench: RelayHarness) -> None:
     for number in range(40):
         bench.write(key=f"k{number % 8}", topic="pay")
     drain(bench.relay(lanes={"pay": 3}, batch_rows=7))
@@ -405,12 +407,14 @@ def test_lanes_keep_each_key_in_order_and_cannot_be_changed(bench: Bench) -> Non
 # --- epochs ---
 
 
-def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(bench: Bench, empty_database_url: str) -> None:
+def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
+    bench: RelayHarness, empty_database_url: str
+) -> None:
     """PostgreSQL went back: a copy of the database before the last batches, and the original still alive."""
     bench.write(4)
     old = bench.relay()
     drain(old)
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as restored:
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as restored:
         restored.restore(bench)
         ids = restored.write(3)
         drain(restored.relay())
@@ -428,7 +432,7 @@ def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(bench: 
         assert bench.ids()[length:] == more
 
 
-def test_one_epoch_for_a_timeline_however_many_relays_see_it(bench: Bench) -> None:
+def test_one_epoch_for_a_timeline_however_many_relays_see_it(bench: RelayHarness) -> None:
     store = Store()
     assert not store.follow_timeline(bench.db)
     bench.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
@@ -439,7 +443,7 @@ def test_one_epoch_for_a_timeline_however_many_relays_see_it(bench: Bench) -> No
     assert bench.one("SELECT count(*), count(DISTINCT timeline) FROM public.outbox_epoch") == (2, 2)
 
 
-def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(bench: Bench) -> None:
+def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(bench: RelayHarness) -> None:
     role = f"relay_{secrets.token_hex(4)}"
     bench.db.execute(f"CREATE ROLE {role}; GRANT SELECT, INSERT ON public.outbox_epoch TO {role}")
     bench.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
@@ -457,7 +461,7 @@ def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(bench: Bench) -
 
 
 def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
-    bench: Bench, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay._LOOKED_AT", 3)
 
@@ -470,7 +474,7 @@ def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
 
     lost = bench.write(5)
     drain(bench.relay())
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
         restored.restore(bench)
         restored.write(2)
         relay = restored.relay(transport=Full.from_url(bench.redis_url, prefix=bench.prefix))
@@ -487,12 +491,12 @@ def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
 
 
 def test_of_what_a_stream_holds_only_what_the_outbox_lacks_is_lost(
-    bench: Bench, empty_database_url: str, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[Measurement] = []
     ids = bench.write(3)
     drain(bench.relay())
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
         restored.restore(bench)
         restored.write(id=uuid.UUID(ids[0]))
         drain(restored.relay(observer=seen.append))
@@ -502,13 +506,13 @@ def test_of_what_a_stream_holds_only_what_the_outbox_lacks_is_lost(
 
 
 def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing(
-    bench: Bench, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay._LOOKING_SECONDS", 0.3)
     bench.write(2)
     bench.write(2, topic="other")
     drain(bench.relay())
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as restored, caplog.at_level(logging.ERROR):
         restored.restore(bench)
         ids = restored.write(2) + restored.write(1, topic="other")
         relay, looked = restored.relay(), list[float]()
@@ -530,7 +534,7 @@ def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing
 # --- acceptance cases ---
 
 
-def test_o_01_late_commits_of_lower_positions(bench: Bench) -> None:
+def test_o_01_late_commits_of_lower_positions(bench: RelayHarness) -> None:
     """Half as many rounds of the eight writers as in the case."""
     relay, late = bench.relay(), bench.connect()
     held = bench.write(connection=late)
@@ -566,14 +570,14 @@ def test_o_01_late_commits_of_lower_positions(bench: Bench) -> None:
     assert_all_applied(bench)
 
 
-def assert_all_applied(bench: Bench) -> None:
+def assert_all_applied(bench: RelayHarness) -> None:
     """A consumer applies every event of the outbox once, and nothing is pending or dead."""
     assert bench.consume() == Counter(dict.fromkeys(bench.outbox(), 1))
     assert bench.one("SELECT count(*) FROM public.processed_messages") == len(bench.outbox())
     assert bench.dead() == 0
 
 
-def test_o_02_rolled_back_positions_do_not_stall(bench: Bench) -> None:
+def test_o_02_rolled_back_positions_do_not_stall(bench: RelayHarness) -> None:
     relay, writer = bench.relay(), bench.connect()
     for _ in range(5):
         bench.write()
@@ -590,7 +594,7 @@ def test_o_02_rolled_back_positions_do_not_stall(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("with_event", [False, True], ids=["unrelated", "with its own event"])
-def test_o_03_an_open_transaction_delays_nobody_else(bench: Bench, with_event: bool) -> None:
+def test_o_03_an_open_transaction_delays_nobody_else(bench: RelayHarness, with_event: bool) -> None:
     relay, forgotten = bench.relay(), bench.connect()
     forgotten.execute("SELECT pg_current_xact_id()")
     held = bench.write(connection=forgotten) if with_event else []
@@ -604,7 +608,7 @@ def test_o_03_an_open_transaction_delays_nobody_else(bench: Bench, with_event: b
     assert bench.ids()[5:] == held
 
 
-def test_o_08_order_after_a_heap_shuffle(bench: Bench) -> None:
+def test_o_08_order_after_a_heap_shuffle(bench: RelayHarness) -> None:
     bench.fill(500, keys=1)
     bench.db.execute("UPDATE public.outbox SET source = 'x' WHERE position % 2 = 0 AND position <= 250")
     bench.db.execute("VACUUM public.outbox_default")
@@ -620,7 +624,7 @@ def test_o_08_order_after_a_heap_shuffle(bench: Bench) -> None:
 
 
 @pytest.mark.long
-def test_o_56_a_long_snapshot_leaves_the_lag_alone(bench: Bench) -> None:
+def test_o_56_a_long_snapshot_leaves_the_lag_alone(bench: RelayHarness) -> None:
     """Shortened from five minutes to a thousand events."""
     reading = bench.connect()
     reading.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -645,7 +649,7 @@ def test_o_56_a_long_snapshot_leaves_the_lag_alone(bench: Bench) -> None:
 
 
 @pytest.mark.long
-def test_o_57_idle_polls_use_the_indexes(bench: Bench) -> None:
+def test_o_57_idle_polls_use_the_indexes(bench: RelayHarness) -> None:
     """300,000 published rows instead of two million, in partitions of 100,000; forty polls instead of a minute of them.
 
     The relay prepares nothing, so that no plan can become a generic one. `test_consumer.py` has the ledger's look-ups.
@@ -668,7 +672,7 @@ def test_o_57_idle_polls_use_the_indexes(bench: Bench) -> None:
         )
 
     def buffers() -> Any:
-        has_counted(connection)
+        flush_statistics(connection)
         return bench.one(
             "SELECT sum(heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit) FROM pg_statio_user_tables "
             "WHERE relname ~ '^outbox'"
@@ -676,7 +680,7 @@ def test_o_57_idle_polls_use_the_indexes(bench: Bench) -> None:
 
     store.advance(connection, window)
     # What filling and draining did is counted first, so that only the polls are counted after.
-    has_counted(relay._connection)  # type: ignore[union-attr]
+    flush_statistics(relay._connection)  # type: ignore[union-attr]
     before, blocks = scans(), buffers()
     polls = 20
     for _ in range(polls):
@@ -686,7 +690,7 @@ def test_o_57_idle_polls_use_the_indexes(bench: Bench) -> None:
     assert scans() == before
     for _ in range(polls):
         assert relay.run_once() == Counts()
-    has_counted(relay._connection)  # type: ignore[union-attr]
+    flush_statistics(relay._connection)  # type: ignore[union-attr]
     assert scans() == before
 
 
@@ -700,7 +704,7 @@ def test_o_30_nothing_counts_as_published_while_redis_is_away(
     def tries() -> int:
         return sum(getattr(record, "action", "") == "relay_waits" for record in caplog.records)
 
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         seen: list[Measurement] = []
 
         def published() -> int:
@@ -739,7 +743,7 @@ def test_o_30_nothing_counts_as_published_while_redis_is_away(
 
 @pytest.mark.parametrize(("seconds", "in_one_round"), [(60, 3), (0, 1)])
 def test_the_groups_of_all_streams_are_looked_at_in_turns(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, seconds: float, in_one_round: int
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, seconds: float, in_one_round: int
 ) -> None:
     relay = bench.relay(trim_seconds=60)
     for topic in ("one", "two", "three"):
@@ -761,7 +765,7 @@ def test_the_groups_of_all_streams_are_looked_at_in_turns(
     assert sorted(asked) == ["one", "three", "two"]
 
 
-def test_what_is_published_is_measured(bench: Bench) -> None:
+def test_what_is_published_is_measured(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = bench.relay(observer=seen.append, batch_rows=3)
     bench.write(5)
@@ -780,7 +784,7 @@ def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
     size = 2**20  # the least that proto-max-bulk-len can be, and the largest payload that a Writer takes
-    with Bench(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as bench:
+    with RelayHarness(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as bench:
         relay = bench.relay()
         huge = {"topic": "huge", "payload": "x" * (size - 2)}
         others = [bench.write(topic="before"), bench.write(**huge), bench.write(topic="later")]
@@ -812,7 +816,7 @@ def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
 
 
 def test_a_stream_that_rests_before_too_large_a_batch_gets_back_what_redis_lost(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay._REST", 10**9)
     relay = bench.relay(check_seconds=0.001)
@@ -835,7 +839,7 @@ def test_a_stream_that_rests_before_too_large_a_batch_gets_back_what_redis_lost(
 
 
 def test_a_stream_with_too_large_a_batch_rests_the_longer_the_longer_a_try_takes(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     relay = bench.relay(check_seconds=0.05)
     tried: list[float] = []
@@ -868,7 +872,7 @@ def test_a_stream_with_too_large_a_batch_rests_the_longer_the_longer_a_try_takes
     ],
 )
 def test_a_round_that_fails_is_measured(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, error: TransportUnavailable, measured: Measurement
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, error: TransportUnavailable, measured: Measurement
 ) -> None:
     seen: list[Measurement] = []
     relay = bench.relay(observer=seen.append)
@@ -880,7 +884,7 @@ def test_a_round_that_fails_is_measured(
 
 
 def test_why_a_stream_fails_is_said_once_and_again_when_it_changes(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay = bench.relay()
     for code in ("WRONGTYPE", "WRONGTYPE", "NOPERM", "NOPERM"):
@@ -890,17 +894,17 @@ def test_why_a_stream_fails_is_said_once_and_again_when_it_changes(
 
 
 def test_an_outbox_without_tables_is_refused(empty_database_url: str, redis_url: str) -> None:
-    with Bench(empty_database_url, redis_url) as bench, pytest.raises(SchemaError, match="run: outbox migrate"):
+    with RelayHarness(empty_database_url, redis_url) as bench, pytest.raises(SchemaError, match="run: outbox migrate"):
         bench.relay().run_once()
 
 
-def test_plans_of_a_relay_use_indexes(bench: Bench) -> None:
+def test_plans_of_a_relay_use_indexes(bench: RelayHarness) -> None:
     relay = bench.relay()
     relay.run_once()
     assert relay._connect().execute("SHOW enable_seqscan").fetchone() == ("off",)
 
 
-def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(bench: Bench) -> None:
+def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(bench: RelayHarness) -> None:
     first = bench.relay()
     bench.write()
     drain(first)
@@ -913,7 +917,7 @@ def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(bench: Bench) -> No
 
 
 def test_a_server_that_goes_while_groups_are_looked_at_is_not_asked_for_each_stream(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     relay = bench.relay()
     bench.write(topic="one")
@@ -932,7 +936,7 @@ def test_a_server_that_goes_while_groups_are_looked_at_is_not_asked_for_each_str
     assert len(asked) == 1
 
 
-def test_a_marker_never_says_more_than_the_stream_holds(bench: Bench) -> None:
+def test_a_marker_never_says_more_than_the_stream_holds(bench: RelayHarness) -> None:
     relay = bench.relay()
     bench.write(3)
     drain(relay)
@@ -943,7 +947,7 @@ def test_a_marker_never_says_more_than_the_stream_holds(bench: Bench) -> None:
 
 
 def test_a_relay_that_may_not_make_partitions_publishes_all_the_same(
-    bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relays, "_PARTITION_SECONDS", 0)
     role = f"relay_{secrets.token_hex(4)}"
@@ -989,7 +993,7 @@ def test_of_batches_that_go_out_together_none_overtakes_a_refused_one(
             finally:
                 bench.redis.config_set("maxmemory", 0)
 
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         relay = bench.relay(transport=Full(redis.Redis.from_url(server.url)), batch_rows=3)
         ids = bench.write(30)
         with pytest.raises(TransportUnavailable, match="OOM|memory"):
@@ -1001,14 +1005,14 @@ def test_of_batches_that_go_out_together_none_overtakes_a_refused_one(
 
 
 def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so(
-    bench: Bench, empty_database_url: str, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two services share a Redis, and a topic by accident: the first one goes on, and so do the other's other topics."""
     bench.write(4)
     first = bench.relay()
     drain(first)
     schemas.upgrade(empty_database_url, "outbox")
-    with Bench(empty_database_url, bench.redis_url, bench.prefix) as other:
+    with RelayHarness(empty_database_url, bench.redis_url, bench.prefix) as other:
         other.write(3)
         elsewhere = other.write(2, topic="elsewhere")
         second = other.relay(trim_seconds=0.001, check_seconds=0.001)
@@ -1039,7 +1043,7 @@ def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so
 
 
 def test_relays_do_not_wait_for_one_that_freezes_while_it_adopts_an_outbox(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has locked them out. PostgreSQL ends its session, and when it goes on, it begins anew."""
 

@@ -29,7 +29,7 @@ from outbox.store import Store
 from outbox.telemetry import EventsLost
 from pytest_outbox import missing
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import Bench, drain, ledger, version_order
+from tests.support.relay_harness import RelayHarness, drain, ledger, version_order
 from tests.support.restore import BINARIES, drained, once, records
 from tests.support.standby import PRIMARY, base_backup, copied, folder, hold_back, promote
 from tests.support.waiting import eventually
@@ -73,8 +73,8 @@ class Place:
         self.old = self.bench(self.primary.url)
         self.consumer = self.bench(ledger_url)
 
-    def bench(self, url: str) -> Bench:
-        return self._stack.enter_context(Bench(url, self._redis_url))
+    def bench(self, url: str) -> RelayHarness:
+        return self._stack.enter_context(RelayHarness(url, self._redis_url))
 
     def standby(self, name: str = "standby") -> PostgresServer:
         return self._start(data_dir=base_backup(self.primary, self.binaries, name), binaries=self.binaries)
@@ -83,12 +83,12 @@ class Place:
         """A relay at the address that is turned."""
         return self.old.relay(database_url=through(self.proxy, self.primary.url), batch_rows=3, **options)
 
-    def turn(self, server: PostgresServer) -> Bench:
+    def turn(self, server: PostgresServer) -> RelayHarness:
         """Turn the address to another server."""
         self.proxy.redirect(port_of(server.url))
         return self.bench(server.url)
 
-    def extra(self, outbox: Bench) -> set[str]:
+    def extra(self, outbox: RelayHarness) -> set[str]:
         """What `consumer reconcile` finds applied and not recorded."""
         with outbox.connect() as recorded, self.consumer.connect() as processed:
             now = Store().now(recorded)
@@ -383,7 +383,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
     """Only the ledger goes back, with its effects; what it acknowledged is trimmed. `reconcile --repair` brings it back."""
     redis_url, primary = own_valkey().url, own_postgres(binaries=binaries, settings=PRIMARY)
     schemas.upgrade(primary.url, "consumer")
-    with Bench(database_url, redis_url) as outbox, Bench(primary.url, redis_url) as before:
+    with RelayHarness(database_url, redis_url) as outbox, RelayHarness(primary.url, redis_url) as before:
         relay = outbox.relay(batch_rows=3, trim_seconds=0.001, stream_keep_seconds=0)
         ids = outbox.write(6) + outbox.write(2, type="limited", key="C")
         drain(relay)
@@ -397,7 +397,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
         eventually(lambda: relay.run_once() and outbox.length() <= 1)
         primary.kill()
         promote(standby)
-        with Bench(standby.url, redis_url) as after:
+        with RelayHarness(standby.url, redis_url) as after:
             assert after.consume() == once(ids[:6]), "nobody knows yet"
             repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0")
             environment = {"OUTBOX_DATABASE_URL": database_url}
@@ -441,7 +441,7 @@ def test_a_backup_is_restored_to_a_point_in_time(
         "archive_mode": "off",
     }  # fmt: skip
 
-    def restored(directory: Path) -> Bench:
+    def restored(directory: Path) -> RelayHarness:
         (directory / "data" / "standby.signal").rename(directory / "data" / "recovery.signal")
         server = own_postgres(data_dir=directory, binaries=place.binaries, settings=target)
         bench = place.turn(server)
@@ -505,7 +505,7 @@ def test_what_is_acknowledged_of_another_timeline_is_not_taken_for_ours(
     """While Redis is too full to publish, batches are sealed whose numbers a lost, acknowledged batch had."""
     monkeypatch.setattr("outbox.relay._CATCH_UP_SECONDS", 0.0005)  # a batch a turn
     server = own_valkey(settings={"maxmemory": "100mb"})
-    with Bench(database_url, server.url) as old, Bench(empty_database_url, server.url) as new:
+    with RelayHarness(database_url, server.url) as old, RelayHarness(empty_database_url, server.url) as new:
         old.write(10)
         drain(old.relay(batch_rows=1))
         old.consume()
@@ -532,7 +532,7 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
     old, new, valkey = own_postgres(), own_postgres(), own_valkey()
     for branch in ("outbox", "consumer"):
         schemas.upgrade(old.url, branch)  # type: ignore[arg-type]
-    with Bench(old.url, valkey.url) as before:
+    with RelayHarness(old.url, valkey.url) as before:
         with psycopg.connect(old.url, autocommit=True) as connection:
             for _ in range(3000):
                 connection.execute("SELECT pg_current_xact_id()")
@@ -544,7 +544,7 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
         before.write(5)
         dump = subprocess.run([programs / "pg_dump", old.url], check=True, capture_output=True).stdout
         subprocess.run([programs / "psql", "-qX", "-v", "ON_ERROR_STOP=1", new.url], check=True, input=dump)
-        with Bench(new.url, valkey.url) as after:
+        with RelayHarness(new.url, valkey.url) as after:
             assert after.one("SELECT max(xid) >= pg_snapshot_xmax(pg_current_snapshot()) FROM public.outbox")
             after.write(5)  # the producers are up before the relay
             drain(after.relay(batch_rows=4))

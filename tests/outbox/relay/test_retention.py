@@ -17,31 +17,31 @@ from outbox.relay.retention import Dropped, drop_old
 from outbox.store import BEGINNING, Batch, Store, Window
 from outbox.transport import ListTransport
 from tests.support.catalog import existing_partitions
-from tests.support.relay_harness import TOPIC, Bench, drain
-from tests.support.waiting import eventually, has_counted
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually, flush_statistics
 
 GROUP = "wallet"
 OLD = 3600.0
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         assert Store().make_partitions(made.db, 1000, 3) == 4
         yield made
 
 
-def partitions(bench: Bench) -> list[str]:
+def partitions(bench: RelayHarness) -> list[str]:
     return existing_partitions(bench.db, "public", "outbox")
 
 
-def fill(bench: Bench, events: int, *, old: bool = True) -> None:
+def fill(bench: RelayHarness, events: int, *, old: bool = True) -> None:
     bench.fill(events)
     if old:
         age(bench)
 
 
-def age(bench: Bench) -> None:
+def age(bench: RelayHarness) -> None:
     """As if everything had been there for a day."""
     bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '1 day'")
     bench.db.execute(
@@ -49,7 +49,7 @@ def age(bench: Bench) -> None:
     )
 
 
-def acknowledge(bench: Bench, count: int = 100_000) -> int:
+def acknowledge(bench: RelayHarness, count: int = 100_000) -> int:
     """Let the group read and acknowledge; returns how many."""
     transport = bench.transport()
     transport.open(GROUP, [TOPIC])
@@ -58,7 +58,7 @@ def acknowledge(bench: Bench, count: int = 100_000) -> int:
     return len(found)
 
 
-def relay(bench: Bench, **options: object) -> None:
+def relay(bench: RelayHarness, **options: object) -> None:
     """A relay whose every look is due: publishes, looks at the groups, and drops what is old."""
     defaults = {"retention_seconds": 60, "trim_seconds": 0.001, "check_seconds": 0.001, "batch_rows": 100}
     made = bench.relay(**(defaults | {"partition_rows": 1000} | options))
@@ -68,7 +68,7 @@ def relay(bench: Bench, **options: object) -> None:
     made.close()
 
 
-def test_published_and_old_goes_whole_partitions_at_a_time(bench: Bench) -> None:
+def test_published_and_old_goes_whole_partitions_at_a_time(bench: RelayHarness) -> None:
     fill(bench, 2500)
     relay(bench)
     age(bench)
@@ -81,7 +81,7 @@ def test_published_and_old_goes_whole_partitions_at_a_time(bench: Bench) -> None
     assert bench.length() == 2510
 
 
-def test_what_is_young_stays(bench: Bench) -> None:
+def test_what_is_young_stays(bench: RelayHarness) -> None:
     fill(bench, 2500, old=False)
     relay(bench)
     relay(bench)
@@ -89,7 +89,7 @@ def test_what_is_young_stays(bench: Bench) -> None:
     assert bench.one("SELECT count(*) FROM public.outbox_batch") == 25
 
 
-def test_what_a_group_has_not_acknowledged_stays(bench: Bench) -> None:
+def test_what_a_group_has_not_acknowledged_stays(bench: RelayHarness) -> None:
     acknowledge(bench)
     fill(bench, 3500)
     relay(bench)
@@ -107,7 +107,7 @@ def test_what_a_group_has_not_acknowledged_stays(bench: Bench) -> None:
     assert bench.one("SELECT min(position) FROM public.outbox") == 3000
 
 
-def test_what_waits_in_a_queue_that_no_consumer_has_opened_stays(bench: Bench) -> None:
+def test_what_waits_in_a_queue_that_no_consumer_has_opened_stays(bench: RelayHarness) -> None:
     """Redis would have the only copy."""
     fill(bench, 2500)
     bench.db.execute("UPDATE public.outbox SET topic = 'queue/mail', type = 'send'")
@@ -124,7 +124,7 @@ def test_what_waits_in_a_queue_that_no_consumer_has_opened_stays(bench: Bench) -
     lists.close()
 
 
-def test_what_is_not_published_stays(bench: Bench) -> None:
+def test_what_is_not_published_stays(bench: RelayHarness) -> None:
     """One stream cannot be published to; the other's rows lie between its own."""
     bench.redis.set(bench.key(), "not a stream")
     fill(bench, 2500)
@@ -142,7 +142,7 @@ def test_what_is_not_published_stays(bench: Bench) -> None:
     assert bench.one("SELECT min(position) FROM public.outbox") == 2000
 
 
-def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(bench: Bench) -> None:
+def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(bench: RelayHarness) -> None:
     with bench.connect() as late:
         event = bench.event()
         record(late, event)
@@ -161,7 +161,7 @@ def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(bench: Be
     assert partitions(bench)[0] == "outbox_2000_3000"
 
 
-def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(bench: Bench) -> None:
+def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(bench: RelayHarness) -> None:
     """A position was handed out, its row comes when the partition is gone: it goes to the default one."""
     bench.db.execute("SELECT nextval(pg_get_serial_sequence('public.outbox', 'position'))")
     fill(bench, 2500)
@@ -180,7 +180,7 @@ def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(bench: Be
 def test_rows_that_never_got_a_partition_are_deleted_little_by_little(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
-    with Bench(database_url, redis_url, prefix) as bench:
+    with RelayHarness(database_url, redis_url, prefix) as bench:
         bench.fill(12_000)
         age(bench)
         relay(bench, partition_rows=1_000_000)
@@ -194,12 +194,12 @@ def test_rows_that_never_got_a_partition_are_deleted_little_by_little(
 def test_o_57_what_never_got_a_partition_is_deleted_by_its_index(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
-    with Bench(database_url, redis_url, prefix) as bench:
+    with RelayHarness(database_url, redis_url, prefix) as bench:
         bench.fill(200_000)
         bench.db.execute("ANALYZE public.outbox_default")
 
         def scans() -> Any:
-            has_counted(bench.db)
+            flush_statistics(bench.db)
             bench.db.execute("SELECT pg_stat_clear_snapshot()")
             return bench.one("SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'outbox_default'")
 
@@ -209,7 +209,7 @@ def test_o_57_what_never_got_a_partition_is_deleted_by_its_index(
         assert scans() == before
 
 
-def test_o_58_many_at_once_under_load_drop_each_partition_once(bench: Bench) -> None:
+def test_o_58_many_at_once_under_load_drop_each_partition_once(bench: RelayHarness) -> None:
     fill(bench, 3500)
     relay(bench)
     age(bench)
@@ -253,7 +253,7 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
 ) -> None:
     """Three quarters of them in partitions, the others in the default one. A write may take a second and not the case's 100 ms:
     the cleaners share this process and its processors with the producer."""
-    with Bench(database_url, redis_url, prefix) as bench, ExitStack() as stack:
+    with RelayHarness(database_url, redis_url, prefix) as bench, ExitStack() as stack:
         assert Store().make_partitions(bench.db, 250_000, 2) == 3
         bench.db.execute("""
             INSERT INTO public.outbox (position, event_id, topic, type, data, created_at) OVERRIDING SYSTEM VALUE
@@ -310,5 +310,5 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
         eventually(lambda: bench.ids() == ids, 20)
         assert bench.outbox() == ids
         assert bench.length("old") == 0
-        has_counted(bench.db)
+        flush_statistics(bench.db)
         assert bench.one("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == deadlocks

@@ -26,22 +26,22 @@ from outbox.relay import Counts
 from outbox.store import Store
 from outbox.telemetry import Measurement, StreamBehind, StreamPaused, Trimmed
 from outbox.transport import Marker, StreamTransport
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 GROUP = "wallet"
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 class Group:
     """A consumer group that reads and acknowledges as it is told."""
 
-    def __init__(self, bench: Bench, name: str = GROUP) -> None:
+    def __init__(self, bench: RelayHarness, name: str = GROUP) -> None:
         self.name, self.transport = name, bench.transport()
         self.transport.open(name, [TOPIC])
 
@@ -52,12 +52,12 @@ class Group:
         return [delivery.fields[b"id"].decode() for delivery in found]
 
 
-def acked(bench: Bench, name: str = GROUP) -> int | None:
+def acked(bench: RelayHarness, name: str = GROUP) -> int | None:
     found: int | None = bench.one("SELECT acked FROM public.outbox_group WHERE name = %s", name)
     return found
 
 
-def looked(bench: Bench, **options: object) -> Callable[[], Counts]:
+def looked(bench: RelayHarness, **options: object) -> Callable[[], Counts]:
     """A relay that looks after its streams in every round."""
     relay = bench.relay(trim_seconds=0.001, check_seconds=0.001, **options)
 
@@ -68,7 +68,7 @@ def looked(bench: Bench, **options: object) -> Callable[[], Counts]:
     return round_of_it
 
 
-def test_what_a_group_has_acknowledged_is_written_down(bench: Bench) -> None:
+def test_what_a_group_has_acknowledged_is_written_down(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     bench.write(6)
     relay(), relay()
@@ -81,7 +81,7 @@ def test_what_a_group_has_acknowledged_is_written_down(bench: Bench) -> None:
     assert acked(bench) == 3
 
 
-def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(bench: Bench) -> None:
+def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(bench: RelayHarness) -> None:
     relay, group, slow = looked(bench, batch_rows=2), Group(bench), Group(bench, "slow")
     ids = bench.write(10)
     relay()
@@ -95,7 +95,7 @@ def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(ben
     assert relay() == Counts()
 
 
-def test_a_stream_that_nobody_needs_any_more_is_not_published_again(bench: Bench) -> None:
+def test_a_stream_that_nobody_needs_any_more_is_not_published_again(bench: RelayHarness) -> None:
     relay, group = looked(bench), Group(bench)
     bench.write(5)
     relay()
@@ -110,7 +110,7 @@ def test_a_stream_that_nobody_needs_any_more_is_not_published_again(bench: Bench
     assert relay() == Counts()
 
 
-def test_a_new_relay_knows_the_groups_of_the_last_one(bench: Bench) -> None:
+def test_a_new_relay_knows_the_groups_of_the_last_one(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(6)
     relay()
@@ -121,7 +121,7 @@ def test_a_new_relay_knows_the_groups_of_the_last_one(bench: Bench) -> None:
     assert bench.ids() == ids[4:]
 
 
-def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(bench: Bench) -> None:
+def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = looked(bench, batch_rows=5, stream_keep_seconds=0, observer=seen.append)
     group, slow = Group(bench), Group(bench, "slow")
@@ -141,7 +141,7 @@ def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(bench: Be
 
 
 @pytest.mark.long
-def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(bench: Bench) -> None:
+def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(bench: RelayHarness) -> None:
     """Everything that others have acknowledged is to go at once; status says who holds it back. MAXLEN is never asked for."""
     relay, group = looked(bench, stream_keep_seconds=0), Group(bench)
     mailer = Consumer("mailer", topics=[TOPIC])
@@ -183,7 +183,7 @@ def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(bench: Bench)
     assert bench.length() <= 1
 
 
-def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(bench: Bench) -> None:
+def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(bench: RelayHarness) -> None:
     relay, group, lost = looked(bench, stream_keep_seconds=0), Group(bench), Group(bench, "lost")
     ids = bench.write(10)
     relay()
@@ -194,7 +194,7 @@ def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(bench: Bench
 
 
 @pytest.mark.parametrize("how", ["XDEL", "XTRIM"])
-def test_entries_that_a_stranger_deletes_before_they_are_delivered_come_again(bench: Bench, how: str) -> None:
+def test_entries_that_a_stranger_deletes_before_they_are_delivered_come_again(bench: RelayHarness, how: str) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(10)
     relay()
@@ -211,7 +211,7 @@ def test_entries_that_a_stranger_deletes_before_they_are_delivered_come_again(be
     assert relay() == Counts(), "repaired once"
 
 
-def test_a_stranger_who_trims_again_and_again_costs_little(bench: Bench) -> None:
+def test_a_stranger_who_trims_again_and_again_costs_little(bench: RelayHarness) -> None:
     """What comes again is what came since the last look, however long he goes on."""
     relay, group = looked(bench, batch_rows=2), Group(bench)
     looks = bench.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
@@ -231,7 +231,7 @@ def test_a_stranger_who_trims_again_and_again_costs_little(bench: Bench) -> None
     assert acked(bench) >= newest
 
 
-def test_a_new_group_gets_what_a_stranger_trimmed_that_others_had_acknowledged(bench: Bench) -> None:
+def test_a_new_group_gets_what_a_stranger_trimmed_that_others_had_acknowledged(bench: RelayHarness) -> None:
     """Also where the stream has been repaired before, and what that brought is whole."""
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(6)
@@ -246,7 +246,7 @@ def test_a_new_group_gets_what_a_stranger_trimmed_that_others_had_acknowledged(b
     assert set(late.take()) == set(ids)
 
 
-def test_a_stream_that_a_stranger_deleted_and_filled_is_published_again(bench: Bench) -> None:
+def test_a_stream_that_a_stranger_deleted_and_filled_is_published_again(bench: RelayHarness) -> None:
     relay, group = looked(bench), Group(bench)
     ids = bench.write(3)
     relay()
@@ -260,7 +260,7 @@ def test_a_stream_that_a_stranger_deleted_and_filled_is_published_again(bench: B
     assert group.take()[-3:] == ids
 
 
-def test_a_look_at_large_events_reads_few_of_them(bench: Bench) -> None:
+def test_a_look_at_large_events_reads_few_of_them(bench: RelayHarness) -> None:
     """Redis serves nobody else meanwhile."""
     relay, groups = looked(bench), [Group(bench, name) for name in ("one", "two", "three")]
     for _ in range(10):
@@ -278,7 +278,7 @@ def test_a_look_at_large_events_reads_few_of_them(bench: Bench) -> None:
 
 @pytest.mark.parametrize("who", ["one relay", "two by turns", "another each time"])
 def test_what_is_new_never_passes_what_a_stranger_deleted(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, who: str
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, who: str
 ) -> None:
     """That is published again in many turns, and between them relays seal more, or die."""
 
@@ -307,7 +307,7 @@ def test_what_is_new_never_passes_what_a_stranger_deleted(
     eventually(all_are_here, 60)  # what is late by less might be forgiven, and this is a loss
 
 
-def test_what_an_older_copy_of_a_stream_lacks_comes_before_what_is_new(bench: Bench) -> None:
+def test_what_an_older_copy_of_a_stream_lacks_comes_before_what_is_new(bench: RelayHarness) -> None:
     """Also where the relay first notices that a stranger has deleted entries that nobody needs."""
     relay, group = bench.relay(trim_seconds=0.001, check_seconds=60), Group(bench)
     bench.write(3)
@@ -330,7 +330,7 @@ def test_what_an_older_copy_of_a_stream_lacks_comes_before_what_is_new(bench: Be
     assert group.take() == ids
 
 
-def test_deleting_what_everybody_has_acknowledged_publishes_nothing(bench: Bench) -> None:
+def test_deleting_what_everybody_has_acknowledged_publishes_nothing(bench: RelayHarness) -> None:
     relay, group = looked(bench), Group(bench)
     bench.write(5)
     relay()
@@ -345,7 +345,7 @@ def test_deleting_what_everybody_has_acknowledged_publishes_nothing(bench: Bench
     assert acked(bench) == 2
 
 
-def test_a_new_group_gets_what_a_stranger_deleted_before_anybody_had_seen_it(bench: Bench) -> None:
+def test_a_new_group_gets_what_a_stranger_deleted_before_anybody_had_seen_it(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(6)
     relay()
@@ -357,7 +357,7 @@ def test_a_new_group_gets_what_a_stranger_deleted_before_anybody_had_seen_it(ben
     assert late.take() == ids
 
 
-def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(bench: Bench) -> None:
+def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay, group = looked(bench, observer=seen.append), Group(bench)
     bench.write(5)
@@ -370,7 +370,7 @@ def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(bench: Bench
     assert not [m for m in seen if isinstance(m, StreamBehind)]
 
 
-def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(bench: Bench) -> None:
+def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     bench.write(4)
     relay()
@@ -387,7 +387,7 @@ def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(bench: Bench
     assert group.take() == [new]
 
 
-def test_a_new_epoch_brings_nothing_of_a_stream_that_nobody_reads(bench: Bench) -> None:
+def test_a_new_epoch_brings_nothing_of_a_stream_that_nobody_reads(bench: RelayHarness) -> None:
     bench.write(4)
     looked(bench)()
     bench.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
@@ -395,7 +395,7 @@ def test_a_new_epoch_brings_nothing_of_a_stream_that_nobody_reads(bench: Bench) 
     assert bench.length() == 4
 
 
-def test_a_long_stream_is_paused_and_goes_on_by_itself(bench: Bench) -> None:
+def test_a_long_stream_is_paused_and_goes_on_by_itself(bench: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = looked(bench, batch_rows=10, max_stream_length=50, observer=seen.append)
     group = Group(bench)
@@ -428,7 +428,7 @@ def test_o_53_full_memory_pauses_everything_and_frees_itself(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey(settings={"maxmemory": "30mb", "maxmemory-policy": "noeviction"})
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         seen: list[Measurement] = []
         relay = looked(bench, batch_rows=100, max_memory_share=0.5, stream_keep_seconds=0, observer=seen.append)
         group = Group(bench)
@@ -445,7 +445,7 @@ def test_o_53_full_memory_pauses_everything_and_frees_itself(
         assert relay() == Counts()
 
 
-def test_a_stream_made_anew_by_its_consumer_is_published_again(bench: Bench) -> None:
+def test_a_stream_made_anew_by_its_consumer_is_published_again(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(6)
     relay()
@@ -460,7 +460,7 @@ def test_a_stream_made_anew_by_its_consumer_is_published_again(bench: Bench) -> 
 
 
 def test_a_stream_whose_last_id_is_taken_goes_on_when_it_is_deleted(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay, ids = looked(bench), bench.write(20)
     relay()
@@ -478,7 +478,7 @@ def test_a_stream_whose_last_id_is_taken_goes_on_when_it_is_deleted(
     assert bench.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def test_a_stand_by_that_finds_entries_missing_does_not_forget_them(bench: Bench) -> None:
+def test_a_stand_by_that_finds_entries_missing_does_not_forget_them(bench: RelayHarness) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(4)
     relay()
@@ -498,7 +498,7 @@ def test_entries_deleted_while_the_stream_is_paused_come_again_when_it_goes_on(
 ) -> None:
     """Also where the server is so full that it refuses to count them."""
     server = own_valkey()
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         relay, group = looked(bench, batch_rows=2), Group(bench)
         ids = bench.write(10)
         relay()
@@ -524,7 +524,7 @@ SEPARATED = ["a:processing", "a:0", "a:@reports", "a:relay", "b{x}", "{a}", " ",
 
 
 @pytest.mark.parametrize("name", SEPARATED)
-def test_o_90_names_that_could_be_taken_for_keys_of_ours_are_refused(bench: Bench, name: str) -> None:
+def test_o_90_names_that_could_be_taken_for_keys_of_ours_are_refused(bench: RelayHarness, name: str) -> None:
     with pytest.raises(InvalidEvent, match="topic: must match"):
         Event(topic=name, type="t", payload=None)
     with pytest.raises(SettingsError, match="consumer name: must match"):
@@ -535,7 +535,7 @@ def test_o_90_names_that_could_be_taken_for_keys_of_ours_are_refused(bench: Benc
         bench.settings(lanes={name: 2})
 
 
-def test_o_90_streams_and_prefixes_with_separators_do_not_meet(bench: Bench, prefix: str) -> None:
+def test_o_90_streams_and_prefixes_with_separators_do_not_meet(bench: RelayHarness, prefix: str) -> None:
     """Prefixes that begin alike, topics that look like lanes and markers of others: every count is exact."""
     prefixes, expected = [f"{prefix}t1", f"{prefix}t1:", f"{prefix}t1:a"], {}
     for number, own in enumerate(prefixes):
@@ -574,7 +574,7 @@ def test_o_90_streams_and_prefixes_with_separators_do_not_meet(bench: Bench, pre
 @pytest.mark.parametrize(
     "groups", [(), (GROUP,), (GROUP, "new")], ids=["no group", "a new one", "a new one beside one that is done"]
 )
-def test_entries_trimmed_before_a_group_is_known_come_again(bench: Bench, groups: tuple[str, ...]) -> None:
+def test_entries_trimmed_before_a_group_is_known_come_again(bench: RelayHarness, groups: tuple[str, ...]) -> None:
     relay = looked(bench, batch_rows=2)
     ids = bench.write(6)
     relay()
@@ -589,7 +589,7 @@ def test_entries_trimmed_before_a_group_is_known_come_again(bench: Bench, groups
     assert set(Group(bench, (groups or (GROUP,))[-1]).take()) == set(ids)
 
 
-def test_a_replay_does_not_hide_that_entries_are_missing(bench: Bench) -> None:
+def test_a_replay_does_not_hide_that_entries_are_missing(bench: RelayHarness) -> None:
     """What somebody does who has trimmed too much, before the relay has looked."""
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(10)
@@ -605,7 +605,7 @@ def test_a_replay_does_not_hide_that_entries_are_missing(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("batch", ["700", "700:abcdef01", "3", "3:abcdef01"])
-def test_an_entry_copied_from_another_installation_acknowledges_nothing(bench: Bench, batch: str) -> None:
+def test_an_entry_copied_from_another_installation_acknowledges_nothing(bench: RelayHarness, batch: str) -> None:
     relay, group = looked(bench, batch_rows=2), Group(bench)
     ids = bench.write(2)
     relay()
@@ -620,7 +620,7 @@ def test_an_entry_copied_from_another_installation_acknowledges_nothing(bench: B
     assert acked(bench) == 6
 
 
-def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(bench: Bench) -> None:
+def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(bench: RelayHarness) -> None:
     relay = looked(bench, stream_keep_seconds=0)
     gone, stays = Group(bench, "gone"), Group(bench)
     bench.write(5)
@@ -638,7 +638,7 @@ def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(bench: Bench)
 
 
 def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All of their batches are dropped, and their groups are declared still: each is trimmed without reading all groups."""
     groups, calls = Store.groups, list[int]()
@@ -665,7 +665,7 @@ def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
     assert turn(2) == turn(40)
 
 
-def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(bench: Bench) -> None:
+def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(bench: RelayHarness) -> None:
     """Nothing is published to them that would show that they can be used again."""
     bench.db.execute(
         "INSERT INTO public.outbox_group (stream, name, acked) VALUES ('mended', 'a', 0), ('gone', 'a', 0)"
@@ -691,7 +691,7 @@ def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(bench: Bench) -
 
 
 def test_a_relay_is_well_again_when_a_stream_can_be_looked_at_again(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refuses, inspect = threading.Event(), StreamTransport.inspect
 
@@ -716,7 +716,7 @@ def test_a_relay_is_well_again_when_a_stream_can_be_looked_at_again(
         running.join()
 
 
-def test_a_declared_group_that_redis_lost_keeps_the_entries_of_a_stream_that_is_new(bench: Bench) -> None:
+def test_a_declared_group_that_redis_lost_keeps_the_entries_of_a_stream_that_is_new(bench: RelayHarness) -> None:
     """New since the relay's last look, in which there was nothing to be known of it."""
     relay, group = bench.relay(trim_seconds=0.3, check_seconds=60, stream_keep_seconds=0), Group(bench)
     relay.run_once()
@@ -730,7 +730,7 @@ def test_a_declared_group_that_redis_lost_keeps_the_entries_of_a_stream_that_is_
 
 
 def test_a_relay_that_always_has_to_look_after_streams_publishes_many_batches_between(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay._CATCH_UP_SECONDS", 60.0)
     relay = bench.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
@@ -740,7 +740,7 @@ def test_a_relay_that_always_has_to_look_after_streams_publishes_many_batches_be
     assert relay.run_once().published == 100
 
 
-def test_many_streams_are_looked_after_in_turns(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_streams_are_looked_after_in_turns(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between two turns what is new is published."""
     monkeypatch.setattr("outbox.relay._CATCH_UP_SECONDS", 0.0)
     topics = [f"t{n}" for n in range(5)]

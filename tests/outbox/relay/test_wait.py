@@ -20,7 +20,7 @@ from outbox.telemetry import WaitedInVain
 from outbox.transport import StreamTransport, Wait
 from tests.support import forkserver
 from tests.support.proxy import port_of
-from tests.support.relay_harness import ROOT, Bench, drain
+from tests.support.relay_harness import ROOT, RelayHarness, drain
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -48,13 +48,13 @@ def _pair(own_valkey: Start, name: str, primary: Any = None, replica: Any = None
 
 
 @pytest.fixture
-def bench(database_url: str, pair: tuple[ValkeyServer, ValkeyServer]) -> Iterator[Bench]:
-    with Bench(database_url, pair[0].url) as made:
+def bench(database_url: str, pair: tuple[ValkeyServer, ValkeyServer]) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, pair[0].url) as made:
         yield made
 
 
 def test_a_batch_goes_out_when_the_one_before_is_at_the_replica(
-    bench: Bench, pair: tuple[ValkeyServer, ValkeyServer]
+    bench: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]
 ) -> None:
     _, replica = pair
     seen: list[Any] = []
@@ -83,7 +83,7 @@ def test_a_batch_goes_out_when_the_one_before_is_at_the_replica(
         assert client.xlen(bench.key()) == len(ids + later)
 
 
-def test_without_it_nobody_waits(bench: Bench, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
+def test_without_it_nobody_waits(bench: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
     pair[1].pause()
     bench.write(2)
     drain(bench.relay())
@@ -91,7 +91,7 @@ def test_without_it_nobody_waits(bench: Bench, pair: tuple[ValkeyServer, ValkeyS
 
 
 def test_the_relay_says_so_and_goes_on_within_seconds(
-    bench: Bench, pair: tuple[ValkeyServer, ValkeyServer], tmp_path: Path
+    bench: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer], tmp_path: Path
 ) -> None:
     _, replica = pair
     path = tmp_path / "log"
@@ -123,7 +123,7 @@ def test_the_relay_says_so_and_goes_on_within_seconds(
     assert path.read_text().count("not safe yet") == before + 1, "one line an outage"
 
 
-def _relay(bench: Bench, path: Path, **environment: str) -> subprocess.Popen[bytes]:
+def _relay(bench: RelayHarness, path: Path, **environment: str) -> subprocess.Popen[bytes]:
     process = forkserver.Child(
         [sys.executable, "-m", "outbox", "relay"], cwd=ROOT,
         env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url} | environment,
@@ -139,7 +139,7 @@ def _relay(bench: Bench, path: Path, **environment: str) -> subprocess.Popen[byt
 @pytest.mark.parametrize("name", KNOWS_WAITAOF)
 def test_a_batch_goes_out_when_the_one_before_is_on_disk(database_url: str, own_valkey: Start, name: str) -> None:
     server = own_valkey(name, settings={"appendonly": "yes", "appendfsync": "everysec"})
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         ids = bench.write(3)
         relay = bench.relay(wait_aof="local", wait_timeout_seconds=5)
         drain(relay)
@@ -161,7 +161,7 @@ def test_a_batch_goes_out_when_the_one_before_is_on_disk(database_url: str, own_
 def test_disks_of_replicas_count_where_they_are_asked_for(database_url: str, own_valkey: Start, name: str) -> None:
     durable = {"appendonly": "yes", "appendfsync": "always"}
     for replica, safe in ((durable, True), ({"appendonly": "no"}, False)):
-        with Bench(database_url, _pair(own_valkey, name, primary=durable, replica=replica)[0].url) as bench:
+        with RelayHarness(database_url, _pair(own_valkey, name, primary=durable, replica=replica)[0].url) as bench:
             bench.write(1)
             drain(bench.relay(wait_aof="local", wait_replicas=1, wait_timeout_seconds=5))
             relay = bench.relay(wait_aof="all", wait_replicas=1, wait_timeout_seconds=5 if safe else 0.3)
@@ -176,7 +176,7 @@ def test_a_server_that_knows_no_waitaof_is_refused_at_the_start(
     database_url: str, own_valkey: Start, tmp_path: Path
 ) -> None:
     server = own_valkey("redis7")
-    with Bench(database_url, server.url) as bench:
+    with RelayHarness(database_url, server.url) as bench:
         if not str(bench.redis.info("server")["redis_version"]).startswith("7.0"):
             pytest.skip("this Redis 7 knows WAITAOF")
         with pytest.raises(SettingsError, match=r"OUTBOX_WAIT_AOF: is local, but this server does not know WAITAOF"):
@@ -188,7 +188,9 @@ def test_a_server_that_knows_no_waitaof_is_refused_at_the_start(
         assert bench.length() == 0
 
 
-def test_a_server_that_takes_no_writes_is_not_waited_for(bench: Bench, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
+def test_a_server_that_takes_no_writes_is_not_waited_for(
+    bench: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]
+) -> None:
     """The relay must be able to trim at full memory, and nothing is published then."""
     bench.write(1)
     drain(bench.relay())

@@ -23,7 +23,7 @@ from outbox.store import BEGINNING, Batch, Group, Store, Window, moves
 from pytest_outbox import missing, new_database, started
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.restore import BINARIES, drained, once, records
 from tests.support.standby import PRIMARY, base_backup, promote
 from tests.support.waiting import eventually
@@ -48,9 +48,9 @@ def servers(binaries: Path) -> Iterator[list[PostgresServer]]:
 def move(servers: list[PostgresServer], binaries: Path, redis_url: str, prefix: str) -> Iterator[Move]:
     with new_database(servers[0].url) as url, psycopg.connect(servers[1].url, autocommit=True) as target:
         schemas.upgrade(url, "outbox")
-        with Bench(url, redis_url, prefix) as old:
+        with RelayHarness(url, redis_url, prefix) as old:
             target.execute(f'CREATE DATABASE "{old.db.info.dbname}"')
-            with Bench(on(servers[1], url), redis_url, prefix) as new:
+            with RelayHarness(on(servers[1], url), redis_url, prefix) as new:
                 yield Move(old, new, binaries)
 
 
@@ -59,19 +59,19 @@ def on(server: PostgresServer, url: str) -> str:
     return url.replace(f":{port_of(url)}/", f":{port_of(server.url)}/")
 
 
-def counter(bench: Bench) -> int:
+def counter(bench: RelayHarness) -> int:
     return int(bench.one("SELECT pg_current_xact_id()::text"))
 
 
-def advance(bench: Bench, xid: int) -> None:
+def advance(bench: RelayHarness, xid: int) -> None:
     bench.db.execute(f"DO $$ BEGIN WHILE pg_current_xact_id()::text::bigint < {xid} LOOP COMMIT; END LOOP; END $$")
 
 
-def adoptions(bench: Bench) -> int:
+def adoptions(bench: RelayHarness) -> int:
     return int(bench.one("SELECT count(*) FROM public.outbox_epoch WHERE adopted"))
 
 
-def assert_published(bench: Bench) -> None:
+def assert_published(bench: RelayHarness) -> None:
     """Assert that every event is in the stream, with first occurrences in order."""
     assert list(dict.fromkeys(bench.ids())) == bench.outbox()
 
@@ -79,7 +79,7 @@ def assert_published(bench: Bench) -> None:
 class Move:
     """An outbox, and an empty database in a cluster whose transaction counter is `GAP` behind."""
 
-    def __init__(self, old: Bench, new: Bench, binaries: Path) -> None:
+    def __init__(self, old: RelayHarness, new: RelayHarness, binaries: Path) -> None:
         self.old, self.new, self._binaries = old, new, binaries
         advance(new, counter(old) - GAP)
         advance(old, counter(new) + GAP)
@@ -153,7 +153,7 @@ def test_every_event_is_published_after_a_restore(
 
 
 def test_logical_replication_applies_each_event_once(move: Move, database_url: str) -> None:
-    with Bench(database_url, move.old.redis_url, move.old.prefix) as consumer:
+    with RelayHarness(database_url, move.old.redis_url, move.old.prefix) as consumer:
         move.publish()
         consumer.consume()
         move.restore("--schema-only")
@@ -170,12 +170,12 @@ def clone(binaries: Path, own_postgres: Callable[..., PostgresServer], redis_url
     """A move to a promoted physical copy, which shares the system identifier and every row's xmin."""
     primary = own_postgres(binaries=binaries, settings=SETTINGS)
     schemas.upgrade(primary.url, "outbox")
-    with Bench(primary.url, redis_url, prefix) as old:
+    with RelayHarness(primary.url, redis_url, prefix) as old:
         old.write(3)
         drain(old.relay())
         standby = own_postgres(data_dir=base_backup(primary, binaries, "clone"), binaries=binaries, settings=SETTINGS)
         promote(standby)
-        with Bench(standby.url, redis_url, prefix) as new:
+        with RelayHarness(standby.url, redis_url, prefix) as new:
             yield Move(old, new, binaries)
 
 
@@ -215,7 +215,7 @@ def test_copied_id_of_a_running_transaction_does_not_reorder_events(move: Move) 
     assert_published(move.new)
 
 
-def downgrade(bench: Bench) -> None:
+def downgrade(bench: RelayHarness) -> None:
     bench.db.execute("""
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
@@ -282,7 +282,7 @@ def test_status_and_doctor_report_the_move_until_adoption(move: Move) -> None:
     assert report() == (0, False, False)
 
 
-def blocked(bench: Bench) -> list[int]:
+def blocked(bench: RelayHarness) -> list[int]:
     query = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
     return [pid for (pid,) in bench.db.execute(query)]
 

@@ -18,7 +18,7 @@ from outbox.errors import AlreadySealed
 from outbox.postgres import schema as schemas
 from outbox.store import BEGINNING, POSITION, Batch, Connection, Group, Store, StreamPart, Window
 from tests.support.catalog import existing_partitions
-from tests.support.relay_harness import TOPIC, Bench
+from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 START = Window(BEGINNING, BEGINNING, 0, False)
@@ -27,15 +27,15 @@ EVENT_ID = ROW.index("event_id")
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[Bench]:
-    with Bench(database_url, redis_url, prefix) as made:
+def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 class Reader:
     """Reads window after window as the relay does, without sealing; keeps the batches."""
 
-    def __init__(self, bench: Bench, rows: int = 1000, size_bytes: int = MIB) -> None:
+    def __init__(self, bench: RelayHarness, rows: int = 1000, size_bytes: int = MIB) -> None:
         self.connection, self.store = bench.connect(autocommit=True), Store()
         self.rows, self.size_bytes, self.window = rows, size_bytes, START
         self.batches: list[tuple[Batch, list[str]]] = []
@@ -92,7 +92,7 @@ class Explaining:
 # --- windows ---
 
 
-def test_a_late_commit_is_read_when_it_commits_and_never_twice(bench: Bench) -> None:
+def test_a_late_commit_is_read_when_it_commits_and_never_twice(bench: RelayHarness) -> None:
     reader = Reader(bench)
     late = bench.connect()
     before = bench.write()
@@ -106,7 +106,7 @@ def test_a_late_commit_is_read_when_it_commits_and_never_twice(bench: Bench) -> 
     reader.check_again()  # the first batch spans the position of the late one
 
 
-def test_rolled_back_rows_and_subtransactions(bench: Bench) -> None:
+def test_rolled_back_rows_and_subtransactions(bench: RelayHarness) -> None:
     reader, writer = Reader(bench), bench.connect()
     bench.write(3, writer)
     writer.rollback()
@@ -127,7 +127,7 @@ def test_a_prepared_transaction_is_read_when_it_is_committed(
 ) -> None:
     url = own_postgres(settings={"max_prepared_transactions": "4"}).url
     schemas.upgrade(url, "outbox")
-    with Bench(url, redis_url) as bench:
+    with RelayHarness(url, redis_url) as bench:
         reader, writer = Reader(bench), bench.connect()
         writer.tpc_begin(writer.xid(1, "held", "test"))
         held = bench.write(connection=writer)
@@ -139,7 +139,7 @@ def test_a_prepared_transaction_is_read_when_it_is_committed(
         reader.check_again()
 
 
-def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_their_window(bench: Bench) -> None:
+def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_their_window(bench: RelayHarness) -> None:
     """Ten writers that begin, write and end in every order; compared with what committed."""
     reader, expected, seen = Reader(bench, rows=7), [], []
     writers = [bench.connect() for _ in range(10)]
@@ -166,7 +166,7 @@ def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_the
     reader.check_again()
 
 
-def test_sealed_rows_stay_whatever_happens_since(bench: Bench) -> None:
+def test_sealed_rows_stay_whatever_happens_since(bench: RelayHarness) -> None:
     reader, late = Reader(bench, rows=4), bench.connect()
     bench.write()
     bench.write(3, late)
@@ -184,7 +184,7 @@ def test_sealed_rows_stay_whatever_happens_since(bench: Bench) -> None:
     reader.check_again()
 
 
-def test_uncommitted_bulk_rows_are_not_walked(bench: Bench) -> None:
+def test_uncommitted_bulk_rows_are_not_walked(bench: RelayHarness) -> None:
     bulk, reader = bench.connect(), Reader(bench)
     bench.write()
     assert len(reader.read()) == 1
@@ -209,35 +209,35 @@ def test_uncommitted_bulk_rows_are_not_walked(bench: Bench) -> None:
 # --- bounds ---
 
 
-def test_pages_are_bounded_in_rows(bench: Bench) -> None:
+def test_pages_are_bounded_in_rows(bench: RelayHarness) -> None:
     bench.write(25)
     assert [len(page) for page in Reader(bench, rows=10).pages()] == [10, 10, 5]
 
 
-def test_a_full_last_page_is_followed_by_an_empty_one(bench: Bench) -> None:
+def test_a_full_last_page_is_followed_by_an_empty_one(bench: RelayHarness) -> None:
     bench.write(20)
     reader = Reader(bench, rows=10)
     assert [len(page) for page in reader.pages()] == [10, 10]
     assert reader.read() == []
 
 
-def test_pages_end_with_the_event_that_reaches_the_bytes(bench: Bench) -> None:
+def test_pages_end_with_the_event_that_reaches_the_bytes(bench: RelayHarness) -> None:
     bench.write(7, payload="x" * 398)  # 400 bytes with its quotes
     assert [len(page) for page in Reader(bench, size_bytes=1000).pages()] == [3, 3, 1]
 
 
-def test_a_page_that_has_exactly_its_bytes_is_not_the_last(bench: Bench) -> None:
+def test_a_page_that_has_exactly_its_bytes_is_not_the_last(bench: RelayHarness) -> None:
     bench.write(3, payload="x" * 498)
     assert [len(page) for page in Reader(bench, size_bytes=1000).pages()] == [2, 1]
 
 
-def test_a_page_with_a_large_event_is_bounded_in_rows_too(bench: Bench) -> None:
+def test_a_page_with_a_large_event_is_bounded_in_rows_too(bench: RelayHarness) -> None:
     bench.write(payload="x" * 500)
     bench.write(11)
     assert [len(page) for page in Reader(bench, rows=10, size_bytes=1000).pages()] == [10, 2]
 
 
-def test_large_events_that_commit_late_bring_nothing_else_again(bench: Bench) -> None:
+def test_large_events_that_commit_late_bring_nothing_else_again(bench: RelayHarness) -> None:
     """They are read by another statement."""
     reader, late, open_ = Reader(bench, rows=10, size_bytes=1000), bench.connect(), bench.connect()
     held = bench.write(connection=late, payload="x" * 500)
@@ -249,7 +249,7 @@ def test_large_events_that_commit_late_bring_nothing_else_again(bench: Bench) ->
     reader.check_again()
 
 
-def test_one_huge_event_is_a_page_by_itself(bench: Bench) -> None:
+def test_one_huge_event_is_a_page_by_itself(bench: RelayHarness) -> None:
     bench.write(payload="x" * 500_000)
     bench.write(2)
     bench.write(payload="x" * 500_000)
@@ -260,7 +260,7 @@ def test_one_huge_event_is_a_page_by_itself(bench: Bench) -> None:
 # --- sealing ---
 
 
-def test_late_and_early_transactions_come_in_order_of_their_positions(bench: Bench) -> None:
+def test_late_and_early_transactions_come_in_order_of_their_positions(bench: RelayHarness) -> None:
     """The index finds one transaction's rows after the other's."""
     reader, first, second = Reader(bench), bench.connect(), bench.connect()
     ids = [id for connection in (first, second, first, second) for id in bench.write(connection=connection)]
@@ -269,13 +269,13 @@ def test_late_and_early_transactions_come_in_order_of_their_positions(bench: Ben
     assert reader.read() == ids
 
 
-def test_plans_use_indexes_as_long_as_the_session_lasts(bench: Bench) -> None:
+def test_plans_use_indexes_as_long_as_the_session_lasts(bench: RelayHarness) -> None:
     Store().plan_once(bench.db)
     settings = [bench.one(f"SHOW {name}") for name in ("plan_cache_mode", "enable_seqscan", "enable_sort", "jit")]
     assert settings == ["force_generic_plan", "off", "off", "off"]
 
 
-def test_of_two_that_seal_one_number_the_second_is_refused(bench: Bench) -> None:
+def test_of_two_that_seal_one_number_the_second_is_refused(bench: RelayHarness) -> None:
     bench.write(2)
     store, first, second = Store(), bench.connect(autocommit=True), bench.connect(autocommit=True)
     window = store.advance(first, START)
@@ -289,7 +289,7 @@ def test_of_two_that_seal_one_number_the_second_is_refused(bench: Bench) -> None
 
 
 @pytest.mark.parametrize("stale", [1, 2])
-def test_a_number_that_retention_has_deleted_is_not_sealed_again(bench: Bench, stale: int) -> None:
+def test_a_number_that_retention_has_deleted_is_not_sealed_again(bench: RelayHarness, stale: int) -> None:
     """By a relay that was frozen for as long as that: the window that it has read lies in batches that others sealed."""
     store, connection = Store(), bench.connect(autocommit=True)
     window = store.advance(connection, START)
@@ -301,7 +301,7 @@ def test_a_number_that_retention_has_deleted_is_not_sealed_again(bench: Bench, s
     assert store.oldest_seq(connection) == 3
 
 
-def test_a_pause_lasts_since_its_reason_began(bench: Bench) -> None:
+def test_a_pause_lasts_since_its_reason_began(bench: RelayHarness) -> None:
     """Whoever writes it down again."""
     store, db = Store(), bench.db
     store.write_pauses(db, {"full": "length", "fuller": "length", "well": "memory"})
@@ -312,7 +312,7 @@ def test_a_pause_lasts_since_its_reason_began(bench: Bench) -> None:
     }  # fmt: skip
 
 
-def test_a_group_that_stands_still_is_seen_once_a_minute(bench: Bench) -> None:
+def test_a_group_that_stands_still_is_seen_once_a_minute(bench: RelayHarness) -> None:
     store, db, group = Store(), bench.db, [Group(TOPIC, "wallet", 5)]
     seen = "SELECT seen_at > now() - interval '1 hour', acked_at > now() - interval '1 hour' FROM public.outbox_group"
     store.see_groups(db, group)
@@ -324,7 +324,7 @@ def test_a_group_that_stands_still_is_seen_once_a_minute(bench: Bench) -> None:
         assert db.execute(seen).fetchall() == [(True, False)]
 
 
-def test_a_strangers_batch_may_have_any_number(bench: Bench) -> None:
+def test_a_strangers_batch_may_have_any_number(bench: RelayHarness) -> None:
     bench.write()
     bench.relay().run_once()
     newest = Store().newest(bench.db)
@@ -333,7 +333,7 @@ def test_a_strangers_batch_may_have_any_number(bench: Bench) -> None:
     assert Store().ours(bench.db, [ours, "1:abcdef01", f"{2**63}:abcdef01"]) == {ours}
 
 
-def test_a_range_begins_after_its_first_and_ends_with_its_last(bench: Bench) -> None:
+def test_a_range_begins_after_its_first_and_ends_with_its_last(bench: RelayHarness) -> None:
     """Of batches and of positions alike."""
     store, db, relay = Store(), bench.db, bench.relay(batch_rows=2)
     ids = bench.write(6)
@@ -370,11 +370,11 @@ def test_a_range_begins_after_its_first_and_ends_with_its_last(bench: Bench) -> 
 # --- partitions ---
 
 
-def partitions(bench: Bench) -> list[str]:
+def partitions(bench: RelayHarness) -> list[str]:
     return [n for n in existing_partitions(bench.db, "public", "outbox") if n != "outbox_default"]
 
 
-def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(bench: Bench) -> None:
+def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(bench: RelayHarness) -> None:
     bench.write(30)
     reader = Reader(bench)
     reader.read()
@@ -391,7 +391,7 @@ def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(bench: Benc
     assert Store().make_partitions(bench.db, 20, 2) == 0
 
 
-def test_partitions_are_made_while_writers_write(bench: Bench) -> None:
+def test_partitions_are_made_while_writers_write(bench: RelayHarness) -> None:
     stop, failures, written = threading.Event(), [], []
 
     def write() -> None:
@@ -425,7 +425,7 @@ def test_partitions_are_made_while_writers_write(bench: Bench) -> None:
     reader.check_again()
 
 
-def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(bench: Bench) -> None:
+def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(bench: RelayHarness) -> None:
     writer = bench.connect()
     bench.write(connection=writer)
     assert Store().make_partitions(bench.db, 10, 2) == 0
@@ -435,7 +435,7 @@ def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(bench: Be
     assert Store().make_partitions(bench.db, 10, 2) == 3
 
 
-def test_a_reader_that_waits_for_the_move_of_rows_loses_none(bench: Bench) -> None:
+def test_a_reader_that_waits_for_the_move_of_rows_loses_none(bench: RelayHarness) -> None:
     """The reader has its list of partitions when it comes to the lock on the default one, which is then emptied."""
     ids = bench.write(3)
     mover, reader, seen = bench.connect(), Reader(bench), []
@@ -450,7 +450,7 @@ def test_a_reader_that_waits_for_the_move_of_rows_loses_none(bench: Bench) -> No
     assert seen == ids
 
 
-def test_a_writer_that_waits_for_a_new_partition_is_not_refused(bench: Bench) -> None:
+def test_a_writer_that_waits_for_a_new_partition_is_not_refused(bench: RelayHarness) -> None:
     """Also where no row is moved: the writer has chosen the default partition when it comes to the lock."""
     mover, writer, failures = bench.connect(), bench.connect(), []
 
@@ -488,14 +488,14 @@ def test_relays_of_another_database_are_not_counted(database_url: str, empty_dat
         assert store.relays(connection) == 1
 
 
-def test_sizes_are_those_of_our_tables_alone(bench: Bench) -> None:
+def test_sizes_are_those_of_our_tables_alone(bench: RelayHarness) -> None:
     bench.db.execute("CREATE TABLE public.theirs AS SELECT 1")
     assert set(Store().sizes(bench.db, "public")) == {
         "outbox", "outbox_batch", "outbox_stream", "processed_messages", "entity_versions", "message_failures", "dead_letters",
     }  # fmt: skip
 
 
-def test_only_jobs_have_a_time_to_run(bench: Bench) -> None:
+def test_only_jobs_have_a_time_to_run(bench: RelayHarness) -> None:
     headers = {"runat": "2026-01-01T00:00:00Z"}
     with bench.db.transaction():
         record(bench.db, Event(topic=TOPIC, type="opened", payload=1, headers=headers))
@@ -504,7 +504,7 @@ def test_only_jobs_have_a_time_to_run(bench: Bench) -> None:
     assert found.run_at is None
 
 
-def test_ledgers_are_looked_at_for_consumers_that_are_known_or_named(bench: Bench) -> None:
+def test_ledgers_are_looked_at_for_consumers_that_are_known_or_named(bench: RelayHarness) -> None:
     event_id, ledger = uuid7(), "INSERT INTO public.processed_messages (consumer, event_id) VALUES (%s, %s)"
     for consumer in ("known", "named", "neither"):
         bench.db.execute(ledger, (consumer, event_id))
@@ -514,7 +514,7 @@ def test_ledgers_are_looked_at_for_consumers_that_are_known_or_named(bench: Benc
     assert [row.consumer for row in rows] == ["known", "named"]
 
 
-def test_a_ledger_that_our_role_may_not_read_is_none(bench: Bench) -> None:
+def test_a_ledger_that_our_role_may_not_read_is_none(bench: RelayHarness) -> None:
     role = f"r{bench.prefix[:-1]}"
     bench.db.execute(f"CREATE ROLE {role}; GRANT SELECT ON public.consumer_retention TO {role}; SET ROLE {role}")
     try:

@@ -19,28 +19,28 @@ import pytest
 
 from outbox.metrics import Metrics
 from outbox.settings import RelaySettings
-from outbox.telemetry.endpoint import Server, monitored, serve
-from outbox.telemetry.health import Health, Pulse
+from outbox.telemetry.endpoint import EndpointServer, monitored, serve
+from outbox.telemetry.health import Health, Heartbeat
 from tests.support.probing import asked, free_port, health
 from tests.support.waiting import eventually
 
 
 @pytest.fixture
-def pulse() -> Pulse:
-    pulse = Pulse()
+def pulse() -> Heartbeat:
+    pulse = Heartbeat()
     pulse.begin()
     return pulse
 
 
 @pytest.fixture
-def port(pulse: Pulse) -> Iterator[int]:
-    with Server("127.0.0.1", 0, Health({"relay": pulse}, 30), None) as server:
+def port(pulse: Heartbeat) -> Iterator[int]:
+    with EndpointServer("127.0.0.1", 0, Health({"relay": pulse}, 30), None) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server.port
         server.shutdown()
 
 
-def test_both_probes_tell_a_server_that_is_away_from_a_standstill(port: int, pulse: Pulse) -> None:
+def test_both_probes_tell_a_server_that_is_away_from_a_standstill(port: int, pulse: Heartbeat) -> None:
     assert health(port, "/livez")[0] == health(port, "/readyz")[0] == 200
     pulse.waits("Redis is away or refuses: TimeoutError")
     assert health(port, "/livez")[0] == 200
@@ -62,7 +62,7 @@ def test_other_paths_and_methods(port: int) -> None:
     assert asked(port, "/livez", method="POST")[0] == 501
 
 
-def test_metrics_show_how_the_loops_are(pulse: Pulse) -> None:
+def test_metrics_show_how_the_loops_are(pulse: Heartbeat) -> None:
     port, ending = free_port(), threading.Event()
     serving = threading.Thread(target=serve, args=("127.0.0.1", port, Health({"relay": pulse}, 30), Metrics(), ending))
     serving.start()
@@ -128,7 +128,7 @@ def test_a_host_that_cannot_be_is_told_once(
 
 
 def test_a_fork_that_outlives_the_work_does_not_keep_the_port() -> None:
-    with Server("127.0.0.1", 0, Health({}, 30), None) as server:
+    with EndpointServer("127.0.0.1", 0, Health({}, 30), None) as server:
         port = server.port
         fork = os.fork()
         if not fork:
@@ -167,7 +167,7 @@ def test_it_listens_anew_where_a_handler_has_closed_every_file() -> None:
             process.kill()
 
 
-def test_it_is_there_for_as_long_as_the_work(pulse: Pulse) -> None:
+def test_it_is_there_for_as_long_as_the_work(pulse: Heartbeat) -> None:
     port = free_port()
     settings = RelaySettings(database_url="postgresql://x", redis_url="redis://x", http_port=port)
     with monitored(settings, Health({"relay": pulse}, 30)):

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from outbox.errors import StaleRelay, TransportUnavailable
-from outbox.telemetry.health import PULSE_BYTES, Health, Pulse, reason
+from outbox.telemetry.health import PULSE_BYTES, Health, Heartbeat, reason
 
 
-def status(pulse: Pulse, standstill_seconds: float = 0.0) -> tuple[str, str]:
+def status(pulse: Heartbeat, standstill_seconds: float = 0.0) -> tuple[str, str]:
     """As it is seen when nothing was said for longer than `standstill_seconds`."""
     time.sleep(0.001)
     (loop,) = Health({"relay": pulse}, standstill_seconds).loops()
@@ -20,11 +20,11 @@ def status(pulse: Pulse, standstill_seconds: float = 0.0) -> tuple[str, str]:
 
 def test_a_loop_that_has_not_begun_waits() -> None:
     """However long: with --strict nothing begins while a server is away."""
-    assert status(Pulse()) == ("waits", "it has not begun yet")
+    assert status(Heartbeat()) == ("waits", "it has not begun yet")
 
 
 def test_silence_is_a_standstill_wherever_it_is() -> None:
-    pulse = Pulse()
+    pulse = Heartbeat()
     pulse.begin()
     assert status(pulse, 30) == ("ok", "")
     assert status(pulse) == ("stands still", "a server has not answered, or holds a lock")
@@ -37,7 +37,7 @@ def test_silence_is_a_standstill_wherever_it_is() -> None:
 
 
 def test_what_may_take_long_does_not_stand_still_before() -> None:
-    pulse = Pulse()
+    pulse = Heartbeat()
     pulse.begin()
     pulse.into("the handler of paid", 60)
     assert status(pulse) == ("ok", "in the handler of paid for 0 s")
@@ -49,7 +49,7 @@ def test_what_may_take_long_does_not_stand_still_before() -> None:
 
 
 def test_steps_are_progress_but_what_is_waited_for_stays() -> None:
-    pulse = Pulse()
+    pulse = Heartbeat()
     pulse.begin()
     pulse.waits("cannot publish to a: NOPERM")
     pulse.step()
@@ -61,19 +61,19 @@ def test_steps_are_progress_but_what_is_waited_for_stays() -> None:
 def test_who_takes_the_place_of_another_is_no_progress() -> None:
     """Or a process that ends again and again, before it has done anything, would look healthy."""
     memory = memoryview(bytearray(PULSE_BYTES))
-    first = Pulse(memory)
+    first = Heartbeat(memory)
     first.begin()
     first.into("the handler of paid", 60)
     first.stops()
     assert status(first) == ("waits", "it was asked to stop")
     before = Health({"relay": first}, 30).loops()[0].seconds
-    Pulse(memory).begin()
+    Heartbeat(memory).begin()
     assert status(first)[0] == "stands still"
     assert Health({"relay": first}, 30).loops()[0].seconds > before
 
 
 def test_long_names_fit() -> None:
-    pulse = Pulse()
+    pulse = Heartbeat()
     pulse.begin()
     pulse.into("é" * 1000, 0)
     pulse.waits("ü" * 1000)

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.consumer_harness import TOPIC, Process, QueueSite, Site, both, site
+from tests.support.consumer_harness import TOPIC, ConsumerHarness, Process, QueueHarness, both, site
 from tests.support.probing import asked, free_port, health
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
@@ -26,7 +26,7 @@ WINDOW = LIMIT + 6
 class Watched:
     """A relay or a consumer that is asked how it is."""
 
-    def __init__(self, site: Site, *command: str, **environment: str) -> None:
+    def __init__(self, site: ConsumerHarness, *command: str, **environment: str) -> None:
         self.port = free_port()
         name = command[0].upper()
         settings = {f"{name}_HTTP_PORT": str(self.port), f"{name}_STANDSTILL_SECONDS": str(LIMIT)}
@@ -52,7 +52,7 @@ RELAY = ("outbox", "relay")
 CONSUMER = ("consumer", "run", "shop:wallet")
 
 
-def test_o_96_idle_is_healthy(site: Site) -> None:
+def test_o_96_idle_is_healthy(site: ConsumerHarness) -> None:
     """Also a relay that stands by, or rather has nothing to seal."""
     watched = [Watched(site, *command) for command in (RELAY, RELAY, CONSUMER)]
     for each in watched:
@@ -63,7 +63,7 @@ def test_o_96_idle_is_healthy(site: Site) -> None:
         time.sleep(0.1)
 
 
-def test_o_96_a_handler_that_hangs(site: Site) -> None:
+def test_o_96_a_handler_that_hangs(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = Watched(site, *CONSUMER, GATE=str(gate))
     consumer.becomes("ok")
@@ -79,10 +79,10 @@ def test_o_96_a_handler_that_hangs(site: Site) -> None:
 
 
 @both
-def test_o_96_scripts_that_are_gone_and_cannot_be_loaded(site: Site) -> None:
+def test_o_96_scripts_that_are_gone_and_cannot_be_loaded(site: ConsumerHarness) -> None:
     """Every process that needs scripts says so: relays, and workers of queues."""
     watched = {Watched(site, *RELAY): f"^cannot publish to .*{TOPIC}: NOPERM$"}
-    if isinstance(site, QueueSite):
+    if isinstance(site, QueueHarness):
         watched[Watched(site, *CONSUMER)] = "^Redis is away or refuses: NOPERM$"
     site.record(1)
     for each in watched:
@@ -98,7 +98,7 @@ def test_o_96_scripts_that_are_gone_and_cannot_be_loaded(site: Site) -> None:
         each.becomes("ok")
 
 
-def test_o_96_connections_that_are_dead(site: Site) -> None:
+def test_o_96_connections_that_are_dead(site: ConsumerHarness) -> None:
     """Redis' calls have a time limit of their own; what PostgreSQL may take for a statement, nobody knows."""
     with Proxy(port_of(site.redis_url)) as redis, Proxy(port_of(site.database_url)) as postgres:
         servers = {"REDIS_URL": through(redis, site.redis_url), "DATABASE_URL": through(postgres, site.database_url)}
@@ -116,7 +116,7 @@ def test_o_96_connections_that_are_dead(site: Site) -> None:
                 each.becomes("ok")
 
 
-def test_o_96_a_relay_at_a_lock(site: Site) -> None:
+def test_o_96_a_relay_at_a_lock(site: ConsumerHarness) -> None:
     relay = Watched(site, *RELAY)
     relay.becomes("ok")
     with site.connect() as connection:
@@ -127,7 +127,7 @@ def test_o_96_a_relay_at_a_lock(site: Site) -> None:
         relay.becomes("ok")
 
 
-def test_servers_that_are_away_are_no_reason_to_restart(site: Site) -> None:
+def test_servers_that_are_away_are_no_reason_to_restart(site: ConsumerHarness) -> None:
     nobody = f"postgresql://127.0.0.1:{free_port()}/x"
     for each in [Watched(site, *command, DATABASE_URL=nobody) for command in (RELAY, CONSUMER)]:
         each.becomes("waits", "^PostgreSQL is away", starts=True)
@@ -135,7 +135,7 @@ def test_servers_that_are_away_are_no_reason_to_restart(site: Site) -> None:
         assert each.process.wait(20) == 0
 
 
-def test_an_outage_of_postgresql_is_one_for_a_consumer_that_has_nothing_to_do(site: Site) -> None:
+def test_an_outage_of_postgresql_is_one_for_a_consumer_that_has_nothing_to_do(site: ConsumerHarness) -> None:
     """Redis answers all the while: a round that finds nothing there must not seem to end it, again and again."""
     with Proxy(port_of(site.database_url)) as postgres:
         consumer = Watched(site, *CONSUMER, DATABASE_URL=through(postgres, site.database_url))
@@ -153,7 +153,7 @@ def test_an_outage_of_postgresql_is_one_for_a_consumer_that_has_nothing_to_do(si
     assert site.output().count("goes on after") == 1
 
 
-def test_of_several_processes_one_more_serves_and_is_replaced(site: Site) -> None:
+def test_of_several_processes_one_more_serves_and_is_replaced(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = Watched(site, *CONSUMER, "--processes", "2", GATE=str(gate))
     consumer.becomes("ok")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from outbox.telemetry.repeats import Repeats
+from outbox.telemetry.repeats import RepeatLimiter
 
 
 def test_a_few_are_told_and_the_others_counted_once_a_minute() -> None:
     now = 0.0
-    repeats = Repeats(3, lambda: now)
+    repeats = RepeatLimiter(3, lambda: now)
     assert [repeats.meet(("paid", "OSError"), str(n)) for n in range(10)] == list(range(1, 11))
     repeats.meet(("paid", "ValueError"))
     now = 59.0
@@ -24,7 +24,7 @@ def test_a_few_are_told_and_the_others_counted_once_a_minute() -> None:
 
 
 def test_nothing_is_forgotten_at_the_end() -> None:
-    repeats = Repeats(3)
+    repeats = RepeatLimiter(3)
     for _ in range(5):
         repeats.meet(("paid", "OSError"), "x")
     assert repeats.more(at_once=True) == [(("paid", "OSError"), 2, "x")]
@@ -32,7 +32,7 @@ def test_nothing_is_forgotten_at_the_end() -> None:
 
 
 def test_of_very_many_kinds_the_last_are_taken_together() -> None:
-    repeats = Repeats(3)
+    repeats = RepeatLimiter(3)
     assert max(repeats.meet((str(n), "OSError")) for n in range(1000)) == 1
     assert [repeats.meet((str(n), "OSError")) for n in range(1000, 1005)] == [1, 2, 3, 4, 5]
     assert repeats.meet(("0", "OSError")) == 2

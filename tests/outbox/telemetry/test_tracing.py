@@ -30,7 +30,7 @@ from outbox.envelope import MAX_HEADERS
 from outbox.errors import TransportError
 from outbox.telemetry import tracing as otel
 from tests.support.paths import ROOT
-from tests.support.stream_harness import Site
+from tests.support.stream_harness import StreamHarness
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"
@@ -46,9 +46,9 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str) -> Iterator[Site]:
+def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarness]:
     with ExitStack() as stack:
-        yield Site(database_url, redis_url, prefix, stack)
+        yield StreamHarness(database_url, redis_url, prefix, stack)
 
 
 def event(type: str = "credited", **fields: Any) -> Event:
@@ -67,7 +67,7 @@ def links(span: ReadableSpan) -> list[int]:
     return [link.context.span_id for link in span.links]
 
 
-def consume(site: Site, consumer: Consumer, wanted: int, **options: Any) -> None:
+def consume(site: StreamHarness, consumer: Consumer, wanted: int, **options: Any) -> None:
     worker, done = site.worker(consumer, **options), list[Outcome]()
 
     def enough() -> bool:
@@ -77,11 +77,13 @@ def consume(site: Site, consumer: Consumer, wanted: int, **options: Any) -> None
     eventually(enough)
 
 
-def headers(site: Site) -> list[dict[str, str]]:
+def headers(site: StreamHarness) -> list[dict[str, str]]:
     return [row[0] or {} for row in site.sql.execute("SELECT headers FROM public.outbox ORDER BY position").fetchall()]
 
 
-def test_one_trace_from_the_producer_through_the_relay_to_the_handler(site: Site, spans: InMemorySpanExporter) -> None:
+def test_one_trace_from_the_producer_through_the_relay_to_the_handler(
+    site: StreamHarness, spans: InMemorySpanExporter
+) -> None:
     """And on to what the handler records."""
     shop = Consumer("shop", topics=[TOPIC])
 
@@ -120,7 +122,7 @@ def test_one_trace_from_the_producer_through_the_relay_to_the_handler(site: Site
     assert receipt.context.trace_id == here.trace_id
 
 
-def test_frozen_dataclass_exception_survives_the_span(site: Site, spans: InMemorySpanExporter) -> None:
+def test_frozen_dataclass_exception_survives_the_span(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     @dataclass(frozen=True)
     class Declined(Exception):
         reason: str
@@ -139,7 +141,7 @@ def test_frozen_dataclass_exception_survives_the_span(site: Site, spans: InMemor
     assert (span.attributes or {})["error.type"] == "Declined"
 
 
-def test_a_batch_links_to_all_of_its_events(site: Site, spans: InMemorySpanExporter) -> None:
+def test_a_batch_links_to_all_of_its_events(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     """As many as the SDK keeps, and every context once; of a lane its number is told."""
     shop, requests = Consumer("shop", topics=[TOPIC]), []
 
@@ -165,7 +167,7 @@ def test_a_batch_links_to_all_of_its_events(site: Site, spans: InMemorySpanExpor
     assert publish.attributes["messaging.destination.partition.id"] in ("0", "1")
 
 
-def test_a_handler_that_fails_has_a_span_that_says_so(site: Site, spans: InMemorySpanExporter) -> None:
+def test_a_handler_that_fails_has_a_span_that_says_so(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     shop = Consumer("shop", topics=[TOPIC])
 
     @shop.on("credited")
@@ -188,7 +190,7 @@ def test_a_handler_that_fails_has_a_span_that_says_so(site: Site, spans: InMemor
     assert not trace.get_current_span().get_span_context().is_valid, "it has ended"
 
 
-def test_async_handlers_threads_and_jobs_are_traced(site: Site, spans: InMemorySpanExporter) -> None:
+def test_async_handlers_threads_and_jobs_are_traced(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     mail = Consumer("mail", queues=["mail"])
 
     @mail.job("send")
@@ -214,7 +216,7 @@ def test_async_handlers_threads_and_jobs_are_traced(site: Site, spans: InMemoryS
         assert own.parent.span_id in {span.context.span_id for span in process}
 
 
-def test_every_kind_of_connection_records_the_context(site: Site, spans: InMemorySpanExporter) -> None:
+def test_every_kind_of_connection_records_the_context(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     url = site.addresses["database_url"].replace("postgresql://", "postgresql+psycopg://")
 
     async def asynchronously() -> None:
@@ -238,7 +240,9 @@ def test_every_kind_of_connection_records_the_context(site: Site, spans: InMemor
     assert {each["traceparent"][:-3] for each in found} == {f"00-{here.trace_id:032x}-{here.span_id:016x}"}
 
 
-def test_headers_of_the_users_stay_and_there_are_never_too_many(site: Site, spans: InMemorySpanExporter) -> None:
+def test_headers_of_the_users_stay_and_there_are_never_too_many(
+    site: StreamHarness, spans: InMemorySpanExporter
+) -> None:
     own, many = {"traceparent": "mine"}, {f"h{n}": "x" for n in range(MAX_HEADERS)}
     almost = {f"h{n}": "x" for n in range(MAX_HEADERS - 1)}
     state = trace.TraceState([("vendor", "1")])
@@ -265,7 +269,7 @@ class Broken(SpanProcessor):
 
 @pytest.mark.parametrize("what", ["processor", "propagator", "provider"])
 def test_broken_tracing_breaks_no_work(
-    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
+    site: StreamHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
 ) -> None:
     from opentelemetry.trace.propagation import tracecontext
 
@@ -294,7 +298,7 @@ def test_broken_tracing_breaks_no_work(
     assert len(told) in ((0, 1) if what == "processor" else (1,)), "once a minute, if the SDK does not"
 
 
-def test_a_part_that_is_refused_has_a_span_that_says_so(site: Site, spans: InMemorySpanExporter) -> None:
+def test_a_part_that_is_refused_has_a_span_that_says_so(site: StreamHarness, spans: InMemorySpanExporter) -> None:
     site.redis.set(site.key(), "x")
     site.record(event())
     site.relay().run_once()
@@ -322,7 +326,7 @@ def credit(event, connection):
 """
 
 
-def test_processes_of_a_consumer_export_their_last_spans(site: Site, tmp_path: Path) -> None:
+def test_processes_of_a_consumer_export_their_last_spans(site: StreamHarness, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     site.record(*(event() for _ in range(5)))
     site.relay().run_once()

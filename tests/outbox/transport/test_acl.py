@@ -28,7 +28,7 @@ from outbox.embedded import ValkeyServer, redis_servers
 from outbox.metrics import Metrics
 from outbox.transport.redis import acl
 from pytest_outbox import missing
-from tests.support.relay_harness import TOPIC, Bench, clerk, drain, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, clerk, drain, ledger
 from tests.support.snippets import shown
 
 QUEUE = f"queue/{TOPIC}"
@@ -56,7 +56,7 @@ def test_everything_works_and_nothing_is_refused(
     def url(user: str) -> str:
         return server.url.replace("://", f"://outbox_{user}:pw@")
 
-    with Bench(database_url, url("relay"), "shop:", client=admin) as bench:
+    with RelayHarness(database_url, url("relay"), "shop:", client=admin) as bench:
         ids = bench.write(5)
         with bench.connect() as connection:
             record(connection, *(Job(queue=TOPIC, type="credited", payload=n) for n in range(5)))
@@ -102,7 +102,7 @@ def refused(admin: Any) -> set[str]:
     return found
 
 
-def work(bench: Bench, consumer: Consumer, redis_url: str) -> None:
+def work(bench: RelayHarness, consumer: Consumer, redis_url: str) -> None:
     given: dict[str, Any] = {"database_url": bench.database_url, "redis_url": redis_url, "key_prefix": bench.prefix}
     worker = Worker(consumer, ConsumerSettings(**given, block_seconds=0.05))
     try:

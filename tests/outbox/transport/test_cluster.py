@@ -24,7 +24,7 @@ from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Delivery, ListTransport, StreamTransport
 from outbox.transport.base import streams_of
 from tests.support.cluster import Cluster
-from tests.support.relay_harness import TOPIC, Bench, drain, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.transports import marker, part
 from tests.support.waiting import eventually
 
@@ -49,7 +49,7 @@ def stack() -> Iterator[ExitStack]:
 class Load:
     """A thread that goes on recording events of many keys; `ids` are those that are committed."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: RelayHarness) -> None:
         self._bench, self._stop, self.ids = bench, threading.Event(), list[str]()
         self._db = bench.connect(autocommit=True)
         self._thread = threading.Thread(target=self._run)
@@ -77,7 +77,7 @@ class Scene:
     def __init__(self, stack: ExitStack, database_url: str, cluster: Cluster, log: Path) -> None:
         self.cluster, self._log = cluster, log
         client = cluster.raw(protocol=2, socket_timeout=5)
-        self.bench = stack.enter_context(Bench(database_url, cluster.url, client=client))
+        self.bench = stack.enter_context(RelayHarness(database_url, cluster.url, client=client))
         self.bench.make_tables()
         self.relay = self.bench.start(log=log, **QUICK)
         self.consumers = [self.bench.start(*self.bench.consumer, log=log, **QUICK) for _ in range(2)]
@@ -215,7 +215,7 @@ def streams_by_node(cluster: Cluster) -> dict[int, list[str]]:
 def test_a_node_that_is_away_stops_only_its_own_streams(stack: ExitStack, bare: Cluster, database_url: str) -> None:
     """Killed, and later started again without its data: relay and consumer go on with the others, and then with all."""
     lost = set(streams_by_node(bare)[0])
-    bench = stack.enter_context(Bench(database_url, bare.url, client=bare.raw(protocol=2)))
+    bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
     bench.make_tables()
     relay = bench.relay(lanes={TOPIC: LANES}, check_seconds=0.01, redis_timeout_seconds=1)
     settings = ConsumerSettings(
@@ -247,7 +247,7 @@ def test_a_node_that_is_away_stops_only_its_own_streams(stack: ExitStack, bare: 
     assert bench.effects() == Counter(dict.fromkeys(all_ids | more, 1))
 
 
-def _ids(bench: Bench, stream: str) -> list[bytes]:
+def _ids(bench: RelayHarness, stream: str) -> list[bytes]:
     return [fields[b"id"] for _, fields in bench.redis.xrange(bench.key(stream))]
 
 
@@ -417,7 +417,7 @@ def test_an_entry_of_any_stream_is_read_at_once(stack: ExitStack, bare: Cluster)
 
 
 def test_doctor_looks_at_every_node(stack: ExitStack, bare: Cluster, database_url: str) -> None:
-    bench = stack.enter_context(Bench(database_url, bare.url, client=bare.raw(protocol=2)))
+    bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
     bare.clients[2].config_set("maxmemory-policy", "allkeys-lru")
     findings = doctor.examine(bench.settings())
     (found,) = [each for each in findings if each.code == "redis-eviction"]

@@ -23,7 +23,7 @@ from outbox.postgres import schema as schemas
 from outbox.transport import Marker, Part, Router, Settled, StreamTransport
 from outbox.transport.redis.acl import users
 from tests.support.cluster import Cluster
-from tests.support.relay_harness import TOPIC, Bench, drain
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.tls import certificates as certificates
 from tests.support.tls import tls_server as tls_server
 from tests.support.waiting import eventually
@@ -31,7 +31,7 @@ from tests.support.waiting import eventually
 
 def everything_arrives(database_url: str, redis_url: str, client: Any) -> None:
     """Relay and consumer at this address do their work, and doctor sees nothing that keeps them from it."""
-    with Bench(database_url, redis_url, client=client) as bench:
+    with RelayHarness(database_url, redis_url, client=client) as bench:
         ids = bench.write(20)
         relay = bench.relay(trim_seconds=0.001)
         assert drain(relay).published == 20
@@ -129,7 +129,7 @@ def with_user(url: str, user: str) -> str:
 
 
 def the_rights_suffice(database_url: str, url: str, client: Any, lanes: int) -> None:
-    with Bench(database_url, with_user(url, "relay"), client=client) as bench:
+    with RelayHarness(database_url, with_user(url, "relay"), client=client) as bench:
         ids = [event for key in range(20) for event in bench.write(1, key=f"k{key}")]
         relay = bench.relay(lanes={TOPIC: lanes}, trim_seconds=0.001)
         assert drain(relay).published == 20

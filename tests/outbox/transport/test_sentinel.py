@@ -13,7 +13,7 @@ import redis
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.errors import TransportUnavailable
 from outbox.transport import StreamTransport
-from tests.support.relay_harness import Bench
+from tests.support.relay_harness import RelayHarness
 from tests.support.sentinels import Watched
 from tests.support.waiting import eventually
 
@@ -37,7 +37,7 @@ def stack() -> Iterator[ExitStack]:
 def test_the_primary_is_lost_and_another_takes_over(database_url: str, stack: ExitStack, name: str, how: str) -> None:
     watched = stack.enter_context(Watched(redis_servers()[name]))
     old = watched.primary()
-    bench = stack.enter_context(Bench(database_url, watched.url, client=redis.Redis.from_url(old.url)))
+    bench = stack.enter_context(RelayHarness(database_url, watched.url, client=redis.Redis.from_url(old.url)))
     bench.make_tables()
     processes = [bench.start(**QUICK), bench.start("consumer", "run", "tests.support.relay_harness:ledger", **QUICK)]
     ids = bench.write(50)

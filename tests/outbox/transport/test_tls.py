@@ -20,7 +20,7 @@ from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
-from tests.support.relay_harness import ROOT, Bench, drain
+from tests.support.relay_harness import ROOT, RelayHarness, drain
 from tests.support.snippets import shown
 from tests.support.tls import with_tls
 
@@ -96,7 +96,7 @@ def streams(folder: Path) -> Iterator[int]:
 def test_everything_works_by_certificate_and_a_wrong_one_is_named(folder: Path, database: int, streams: int) -> None:
     database_url = address("DATABASE_URL", folder, database, client=True)
     redis_url = address("REDIS_URL", folder, streams, client=True)
-    with Bench(database_url, redis_url) as bench:
+    with RelayHarness(database_url, redis_url) as bench:
         assert bench.db.pgconn.ssl_in_use
         ids = bench.write(3)
         assert drain(bench.relay()).published == 3

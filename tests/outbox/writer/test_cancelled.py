@@ -19,7 +19,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record_async
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import Bench
+from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 from tests.support.wallet import TABLES, TOPIC, wallet
 
@@ -29,7 +29,7 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
     """Every third of 300 tasks is cancelled at a random time, with replies that take 100 ms: what is committed is the business
     row and its event, or neither; no connection is lost, left in a transaction, or answers somebody else's question."""
     chance = random.Random(49)
-    with Proxy(port_of(database_url)) as proxy, Bench(database_url, redis_url, prefix) as bench:
+    with Proxy(port_of(database_url)) as proxy, RelayHarness(database_url, redis_url, prefix) as bench:
         bench.db.execute(TABLES + "; CREATE TABLE public.orders (event_id uuid PRIMARY KEY, n int)")
         proxy.delay_seconds = 0.1
         url = through(proxy, database_url).replace("postgresql://", "postgresql+psycopg://")
@@ -92,7 +92,7 @@ def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str
     """We do not use psycopg-pool; and connections that went away while nobody used them are replaced."""
     program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
-    with Bench(database_url, redis_url, prefix) as bench:
+    with RelayHarness(database_url, redis_url, prefix) as bench:
         bench.db.execute(TABLES)
         relay = bench.relay()
         settings = ConsumerSettings(

@@ -19,7 +19,7 @@ from consumer import Consumer, Envelope, Order, Retry
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import Note, Will, notes
+from consumer.worker.shared_state import CrashRecord, WorkerState, notes
 from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
@@ -247,7 +247,12 @@ class World:
         _RelayUntilQuiet(RelaySettings(**(settings | self.addresses | options))).run()
 
     def worker(
-        self, consumer: Consumer = ledger, *, note: Note | None = None, wills: Sequence[Will] = (), **options: Any
+        self,
+        consumer: Consumer = ledger,
+        *,
+        note: WorkerState | None = None,
+        wills: Sequence[CrashRecord] = (),
+        **options: Any,
     ) -> Worker:
         """A process of a consumer, which runs until it finds nothing to do."""
         settings = {
