@@ -1,0 +1,1 @@
+"""TRANSITION: the consumer's side of the outbox commands."""

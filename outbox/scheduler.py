@@ -1,0 +1,52 @@
+"""Timers and periodic tasks for the relay and worker loops.
+
+Nothing here starts a thread or sleeps. A loop calls `Scheduler.run_due` between units of work, so tasks can share its
+connections. All times are `time.monotonic` seconds.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+#: Returns the seconds until its next run, or None for its regular interval.
+Task = Callable[[], float | None]
+
+
+@dataclass(slots=True)
+class Timer:
+    """The time at which some work is next due. A new timer is due immediately."""
+
+    due_at: float = 0.0
+
+    def is_due(self) -> bool:
+        return time.monotonic() >= self.due_at
+
+    def reset(self, seconds: float) -> None:
+        """Become due `seconds` from now."""
+        self.due_at = time.monotonic() + seconds
+
+    def trigger(self, within_seconds: float = 0.0) -> None:
+        """Become due at most `within_seconds` from now. An earlier time is kept."""
+        self.due_at = min(self.due_at, time.monotonic() + within_seconds)
+
+
+class Scheduler:
+    """Runs periodic tasks in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self._tasks: list[tuple[Timer, float, Task]] = []
+
+    def every(self, seconds: float, task: Task, timer: Timer | None = None) -> Timer:
+        """Add a task and return its timer, with which other code can run it early."""
+        timer = timer or Timer()
+        self._tasks.append((timer, seconds, task))
+        return timer
+
+    def run_due(self) -> None:
+        """Run each due task once. If a task raises, it and the remaining tasks stay due."""
+        for timer, seconds, task in self._tasks:
+            if timer.is_due():
+                delay = task()
+                timer.reset(seconds if delay is None else delay)
