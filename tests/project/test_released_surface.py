@@ -1,0 +1,95 @@
+"""Programs, dashboards and alerts written for a release keep working.
+
+`released/api.txt` lists each released callable with its parameters and each command with its options.
+`released/names.json` lists the other released names. Add to both files at each release, and never remove an entry.
+"""
+
+import ast
+import inspect
+import json
+import pkgutil
+import re
+from pathlib import Path
+
+import pydantic
+import pytest
+import typer
+
+import consumer.tables
+import outbox.tables
+from consumer.dashboard.app import create_app
+from consumer.settings import ConsumerSettings
+from outbox.metrics import METRICS
+from outbox.settings import DashboardSettings
+from tests.support.paths import ROOT
+
+RELEASED = Path(__file__).with_name("released")
+NAMES = json.loads((RELEASED / "names.json").read_text())
+API = {
+    name.strip(): parameters.split()
+    for name, parameters in (line.split("|") for line in (RELEASED / "api.txt").read_text().splitlines())
+}
+
+
+@pytest.fixture(scope="module")
+def sources():
+    return [file.read_text() for package in ("outbox", "consumer") for file in (ROOT / package).rglob("*.py")]
+
+
+@pytest.mark.parametrize("name", [name for name in API if ":" in name])
+def test_callable_accepts_its_released_parameters(name):
+    target, released = pkgutil.resolve_name(name), API[name]
+    assert callable(target)
+    if inspect.isclass(target) and not released:
+        return  # enums, protocols and plain exceptions have no signature of their own
+    if inspect.isclass(target) and issubclass(target, pydantic.BaseModel):
+        assert set(released) <= target.model_fields.keys()
+        return
+    parameters = [each for each in inspect.signature(target).parameters.values() if each.name != "self"]
+    assert set(released) <= {each.name for each in parameters}
+    positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
+    assert positional[: len(released)] == released[: len(positional)]
+    assert [each.name for each in parameters if each.name not in released and each.default is each.empty] == []
+
+
+@pytest.mark.parametrize("name", [name for name in API if ":" not in name])
+def test_command_accepts_its_released_options(name):
+    program, *path = name.split()
+    command = typer.main.get_command(pkgutil.resolve_name(f"{program}.cli:app"))
+    for word in path:
+        command = command.commands[word]
+    assert set(API[name]) <= {"--help", *(option for each in command.params for option in each.opts)}
+
+
+def test_released_loggers_exist(sources):
+    assert set(NAMES["loggers"]) <= set(re.findall(r'getLogger\("([\w.]+)"\)', "".join(sources)))
+
+
+def test_logger_names_do_not_depend_on_the_module_layout(sources):
+    assert not any("getLogger(__name__)" in source for source in sources)
+
+
+def test_released_log_actions_exist(sources):
+    nodes = (node for source in sources for node in ast.walk(ast.parse(source)))
+    assert set(NAMES["log_actions"]) - {node.value for node in nodes if isinstance(node, ast.Constant)} == set()
+
+
+def test_released_metrics_keep_their_type_and_labels():
+    assert set(NAMES["metrics"]) <= {f"{each.name} {each.kind} {','.join(each.labels)}".strip() for each in METRICS}
+
+
+def test_released_tables_exist():
+    tables = {table.name for module in (outbox.tables, consumer.tables) for table in module.metadata().tables.values()}
+    assert set(NAMES["tables"]) <= tables
+
+
+def test_released_environment_variables_exist():
+    variables = {kind.variable(field) for kind in (DashboardSettings, ConsumerSettings) for field in kind.model_fields}
+    assert set(NAMES["variables"]) <= variables
+
+
+def test_released_dashboard_routes_exist():
+    app = create_app(DashboardSettings(database_url="postgresql://unused/db", redis_url="redis://unused"), "t" * 32)
+    rules = app.url_map.iter_rules()
+    routes = {f"{method} {re.sub('<.*?>', '*', rule.rule)}" for rule in rules for method in rule.methods}
+    assert set(NAMES["routes"]) <= routes
