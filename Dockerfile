@@ -2,11 +2,11 @@
 #   docker build -t outbox-consumer .
 #   docker run --rm -e DATABASE_URL -e REDIS_URL outbox-consumer outbox relay
 FROM python:3.13-slim AS build
-# A package index of your own: --build-arg PIP_INDEX_URL=…
+# To use another package index: --build-arg PIP_INDEX_URL=…
 ARG PIP_INDEX_URL
 WORKDIR /src
 RUN python -m venv --without-pip /venv
-# The dependencies, with those of metrics, tracing and dashboard, by themselves: a layer that changes only with pyproject.toml.
+# Dependencies have their own layer, which changes only with pyproject.toml.
 COPY pyproject.toml ./
 RUN python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; extras = project["optional-dependencies"]; \
 print(*project["dependencies"], *extras["metrics"], *extras["tracing"], *extras["dashboard"], sep="\n")' > dependencies.txt \

@@ -1,103 +1,103 @@
-# Everything a developer runs. `make help` lists it.
+# Development tasks. `make help` lists them.
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
-# Every worker has servers of its own; there are more of them than small machines have cores, since tests wait a lot.
-# One process, as for --pdb: make test WORKERS=
+# Each worker has its own servers. Tests often wait, so more workers than cores is faster.
+# For a single process, as --pdb needs: make test WORKERS=
 WORKERS ?= --numprocesses=3 --dist=loadgroup
 READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo failures test test-long check lint types audit docs docs-serve pictures reference bench bench-full behaviour bench-publish bench-guard soak fire crash-points models matrix mutants fuzz sabotage clean
 
-help:  ## list what can be made
+help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(READY): pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is needed; say which with: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required; select it with: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 1; }
 	@echo "Setting up $(VENV) (first run only) ..."
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@
 
-setup: $(READY)  ## make the virtual environment (.venv) with everything for development
+setup: $(READY)  ## create .venv with all development dependencies
 
-demo: $(READY)  ## the wallet demo: crashes, duplicates and late events on real servers, expected beside actual
+demo: $(READY)  ## run the wallet demo: crashes, duplicates and late events on real servers
 	@$(BIN)/python -m examples.wallet
 
-failures: $(READY)  ## the failure gallery: each classic loss, the naive way beside ours, on every server there is (1 minute)
+failures: $(READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
 	@$(BIN)/python -m examples.failures $(ARGS)
 
-test: $(READY)  ## the tests, on embedded PostgreSQL and Valkey, or DATABASE_URL and REDIS_URL (10 minutes)
+test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## what `make test` leaves out because it takes long: soak, clusters, poolers, stand-bys, gallery (15 minutes)
+test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (8 minutes)
 	@$(BIN)/python -m pytest -m long $(WORKERS) $(ARGS)
 
-lint: $(READY)
-	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
+lint: $(READY)  ## check style, formatting and import layers
+	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports --no-cache
 
-types: $(READY)
+types: $(READY)  ## check the source with mypy
 	@$(BIN)/mypy
 
-check: lint types test  ## lint, types and tests; CI runs this and test-long
+check: lint types test  ## run lint, types and test
 
-reference: $(READY)  ## write what docs/reference/ has from the code: settings, commands, tables, errors, wire format
+reference: $(READY)  ## regenerate the reference pages from the source
 	@$(BIN)/python -m docs.site.reference
 
-pictures: $(READY)  ## take the documentation's pictures of the dashboard anew, with Chromium
-	@DASHBOARD_PICTURES=docs/images $(BIN)/python -m pytest -q tests/consumer/dashboard/test_browser.py -k pictures
+pictures: $(READY)  ## retake the dashboard screenshots with Chromium
+	@DASHBOARD_PICTURES=docs/images $(BIN)/python -m pytest -q -m long tests/consumer/dashboard -k pictures
 
 docs: export NO_MKDOCS_2_WARNING = 1
-docs: $(READY)  ## build the documentation site in build/site; a warning is an error
+docs: $(READY)  ## build the documentation in build/site; warnings are errors
 	@$(BIN)/mkdocs build --quiet && echo "Open build/site/index.html"
 
 docs-serve: export NO_MKDOCS_2_WARNING = 1
-docs-serve: $(READY)  ## show the documentation on http://127.0.0.1:8000 while you write it
+docs-serve: $(READY)  ## preview the documentation on http://127.0.0.1:8000
 	@$(BIN)/mkdocs serve
 
-audit: $(READY)  ## known vulnerabilities in what users install (asks osv.dev)
+audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
 	@$(BIN)/python .ci/audit.py
 
-bench: $(READY)  ## measure ours beside what one would write by hand: a table, and JSON in benchmarks/results.json (minutes)
+bench: $(READY)  ## compare speed with hand-written code; writes benchmarks/results.json (minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-bench-full: $(READY)  ## the same, beside other libraries, which are installed for it, and with tables of up to 50 million rows (an hour)
+bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (1 hour)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
-behaviour: $(READY)  ## try what ours and other outbox libraries do when something goes wrong: a table in the documentation (10 minutes)
+behaviour: $(READY)  ## compare failure behaviour with other outbox libraries (10 minutes)
 	@$(BIN)/python -m benchmarks.behaviour $(ARGS)
 
-bench-publish: $(READY)  ## put what was measured into the documentation: plots and tables; ARGS: files other than benchmarks/results.json
+bench-publish: $(READY)  ## update the plots and tables in the documentation; ARGS names other result files
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'
 	@$(BIN)/python -m benchmarks.publish $(ARGS) && $(BIN)/python -m docs.site.reference
 
-bench-guard: $(READY)  ## fail when relay, consumer or writer have become much slower than what benchmarks/ratios.json says (1 minute)
+bench-guard: $(READY)  ## compare speed ratios with benchmarks/ratios.json (1 minute)
 	@$(BIN)/python -m benchmarks.guard $(ARGS)
 
 SECONDS ?= 60
-soak: $(READY)  ## every fault at random under load, then every invariant; goes on where it was stopped: make soak SECONDS=3600 ARGS=--cluster
+soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.soak $(SECONDS) $(ARGS)
 
-fire: $(READY)  ## jobs while producers, workers and relays are killed at random: make fire SECONDS=60 ARGS="--cluster --server redis7"
+fire: $(READY)  ## kill job producers, relays and workers at random: make fire SECONDS=60 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.fire $(SECONDS) $(ARGS)
 
-models: $(READY)  ## thousands of random steps on real servers, each compared with what is promised: make models ARGS="--steps 10000 --seed 2"
+models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
 	@$(BIN)/python -m tests.proof.models $(ARGS)
 
-fuzz: $(READY)  ## a million broken inputs to everything that reads from outside, and a real consumer: make fuzz ARGS="--seed 2"
+fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
 	@$(BIN)/python -m tests.proof.fuzz $(ARGS)
 
-crash-points: $(READY)  ## kill everything at each of its exchanges with PostgreSQL and Redis, one by one (minutes); ARGS=--help
+crash-points: $(READY)  ## crash each process at every server round trip (minutes); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
-sabotage: $(READY)  ## break the code in seven ways, and see that soak, crash points and models complain (15 minutes)
+sabotage: $(READY)  ## break the code on purpose and check that soak, crash points and models fail (15 minutes)
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
 
-matrix: $(READY)  ## part of the tests, and a soak, with each version of PostgreSQL, Redis, Python and packages (20 minutes)
+matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (20 minutes)
 	@$(BIN)/python -m tests.proof.matrix $(ARGS)
 
-mutants: $(READY)  ## put small faults into what decides, one at a time, and see whether a test notices: make mutants ARGS="--only relay --sample 50"
+mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage
 	@$(BIN)/python -m tests.proof.mutants $(ARGS)
 

@@ -1,7 +1,7 @@
-# A whole installation on one machine: PostgreSQL, Valkey, one relay, one consumer.
+# A complete installation on one machine: PostgreSQL, Valkey, one relay, one consumer.
 #
 #   docker compose up -d                                 docker compose --profile demo run --rm demo
-#   docker compose ps      (healthy: work gets done)     docker compose --profile monitoring up -d
+#   docker compose ps                                    docker compose --profile monitoring up -d
 #                                                        docker compose down -v      (deletes the data)
 #
 # Set POSTGRES_PASSWORD before the first start. The default is for development: nothing listens beyond this machine.
@@ -10,8 +10,8 @@ x-app: &app
   image: ${OUTBOX_IMAGE:-outbox-consumer}
   build: .
   environment: &environment
-    DATABASE_URL: postgresql://outbox@postgres:5432/outbox  # or DATABASE_URL_FILE: /run/secrets/…, with all of the address
-    PGPASSWORD: ${POSTGRES_PASSWORD:-development}  # apart from the URL, so that it may hold any character
+    DATABASE_URL: postgresql://outbox@postgres:5432/outbox  # or DATABASE_URL_FILE: /run/secrets/…, containing the whole URL
+    PGPASSWORD: ${POSTGRES_PASSWORD:-development}  # separate from the URL, so that it may contain any character
     REDIS_URL: redis://valkey:6379/0
   init: true
   read_only: true
@@ -22,15 +22,15 @@ x-app: &app
 x-worker: &worker
   <<: *app
   healthcheck:
-    # Healthy says that work gets done: not while a loop stands still, nor while PostgreSQL or Valkey is away. Compose restarts nothing
-    # for it. What does, as Kubernetes, asks /livez for that, which fails only where a restart helps.
+    # Unhealthy while a loop is stalled or a server is unavailable. Compose does not restart unhealthy containers.
+    # Orchestrators that do should probe /livez, which fails only when a restart helps.
     test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:9464/readyz', timeout=4)"]
     interval: 10s
     timeout: 5s
     retries: 3
     start_period: 15s
   restart: unless-stopped
-  stop_grace_period: 30s  # what is in work is finished; what is not is done again by the next one
+  stop_grace_period: 30s  # time to finish running handlers; unfinished events are redelivered
   depends_on:
     migrate:
       condition: service_completed_successfully
@@ -50,7 +50,7 @@ services:
     volumes: ["postgres:/var/lib/postgresql"]
     ports: ["${BIND_ADDRESS:-127.0.0.1}:${POSTGRES_PORT:-5432}:5432"]
     healthcheck:
-      # By TCP: while the image makes the database, the server listens on its socket only.
+      # Use TCP: while the image initializes the database, the server listens on its socket only.
       test: ["CMD", "pg_isready", "--quiet", "--host=127.0.0.1", "--username=outbox", "--dbname=outbox"]
       interval: 2s
       timeout: 5s
@@ -58,7 +58,7 @@ services:
 
   valkey:
     image: valkey/valkey:9
-    # Never evict: a stream that lost entries for memory is a stream with a hole. The relay pauses at 80 % of maxmemory.
+    # Eviction would delete unread events. The relay pauses at 80% of maxmemory.
     command:
       ["valkey-server", "--appendonly", "yes", "--maxmemory-policy", "noeviction", "--maxmemory", "${VALKEY_MAXMEMORY:-1gb}"]
     restart: unless-stopped
@@ -84,7 +84,7 @@ services:
     command: ["outbox", "relay"]
     environment:
       <<: *environment
-      OUTBOX_HTTP_HOST: 0.0.0.0  # for Prometheus; no port of it is open outside of the containers
+      OUTBOX_HTTP_HOST: 0.0.0.0  # for Prometheus; the port is not published
       OUTBOX_HTTP_PORT: 9464
 
   consumer:
@@ -118,7 +118,7 @@ services:
     profiles: [monitoring]
     restart: unless-stopped
     environment:
-      GF_AUTH_ANONYMOUS_ENABLED: "true"  # whoever gets here may look
+      GF_AUTH_ANONYMOUS_ENABLED: "true"  # viewing needs no login
       GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_PASSWORD:-development}
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/outbox.json
       GF_ANALYTICS_REPORTING_ENABLED: "false"

@@ -1,9 +1,11 @@
-"""Are there known vulnerabilities in what users install? `make audit` asks osv.dev, in one request.
+"""Check production dependencies for known vulnerabilities with one request to osv.dev (`make audit`).
 
-Asked are the versions that are installed here, with all that they need, and the lowest ones that pyproject.toml allows.
-Where nobody answers, it says so in one line and is no failure: whether the code is sound does not depend on the network.
+Both the installed versions, including transitive dependencies, and the lower bounds in pyproject.toml are checked.
+Exit status 1 means that one is vulnerable: upgrade it or raise the bound. If the service is unavailable, the script
+reports that and exits with 0.
 
-Exit code 1: there is a vulnerability. Install a newer version, or raise the lower bound.
+pip-audit would replace only the request. It cannot select a project's extras or lower bounds, and it exits with 1 both
+for a vulnerability and for a network failure.
 """
 
 from __future__ import annotations
@@ -20,22 +22,22 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 URL = os.environ.get("OSV_URL", "https://api.osv.dev/v1/querybatch")
-EXTRAS = ("metrics", "tracing", "dashboard")  # what runs in production
-#: Known to be vulnerable: an answer that does not say so comes from somebody who knows nothing.
+EXTRAS = ("metrics", "tracing", "dashboard")  # the extras used in production
+#: Known to be vulnerable: a response that does not list it is unreliable.
 CANARY = ("jinja2", "2.4.1")
-#: Advisories that do not concern us, and why.
+#: Advisories that do not apply, with the reason.
 ACCEPTED: dict[str, str] = {}
 
 
 def installed() -> set[tuple[str, str]]:
-    """Our dependencies and theirs."""
-    found, left = set(), [("outbox-consumer", extra) for extra in ("", *EXTRAS)]
-    seen = set(left)
-    while left:
-        name, extra = left.pop()
+    """Return the installed direct and transitive dependencies."""
+    found, pending = set(), [("outbox-consumer", extra) for extra in ("", *EXTRAS)]
+    seen = set(pending)
+    while pending:
+        name, extra = pending.pop()
         try:
             distribution = importlib.metadata.distribution(name)
-        except importlib.metadata.PackageNotFoundError:  # of another platform
+        except importlib.metadata.PackageNotFoundError:  # for another platform
             continue
         if name != "outbox-consumer":
             found.add((name, distribution.version))
@@ -43,7 +45,7 @@ def installed() -> set[tuple[str, str]]:
             if each.marker is None or each.marker.evaluate({"extra": extra}):
                 more = {(each.name.lower(), wanted) for wanted in ("", *each.extras)} - seen
                 seen |= more
-                left += more
+                pending += more
     return found
 
 
@@ -56,29 +58,29 @@ def lowest() -> set[tuple[str, str]]:
 
 
 def main() -> int:
-    here, bounds = installed(), lowest()
-    asked = [CANARY, *sorted(here | bounds)]
-    queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in asked]
+    current, bounds = installed(), lowest()
+    packages = [CANARY, *sorted(current | bounds)]
+    queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in packages]
     request = urllib.request.Request(
         URL, json.dumps({"queries": queries}).encode(), {"Content-Type": "application/json"}
     )
     try:
-        with urllib.request.urlopen(request, timeout=20) as answer:
-            results = [[each["id"] for each in result.get("vulns", ())] for result in json.load(answer)["results"]]
+        with urllib.request.urlopen(request, timeout=20) as response:
+            results = [[each["id"] for each in result.get("vulns", ())] for result in json.load(response)["results"]]
         canary, *results = results
-        if not canary or len(results) != len(asked) - 1:
-            raise ValueError(f"it does not know that {' '.join(CANARY)} is vulnerable")
+        if not canary or len(results) != len(packages) - 1:
+            raise ValueError(f"{' '.join(CANARY)} is not reported as vulnerable")
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        print(f"audit: NOT DONE, {URL} gives no answer to rely on: {' '.join(str(error).split())}")
+        print(f"audit: NOT DONE, no reliable response from {URL}: {' '.join(str(error).split())}")
         return 0
-    wrong = 0
-    for (name, version), ids in zip(asked[1:], results, strict=True):
+    vulnerable = 0
+    for (name, version), ids in zip(packages[1:], results, strict=True):
         if new := [each for each in ids if each not in ACCEPTED]:
-            wrong += 1
-            where = "installed" if (name, version) in here else "the lowest version that pyproject.toml allows"
+            vulnerable += 1
+            where = "installed" if (name, version) in current else "the lowest version that pyproject.toml allows"
             print(f"audit: {name} {version} ({where}): {', '.join(f'https://osv.dev/{each}' for each in new)}")
-    print(f"audit: {wrong or 'none'} of {len(asked) - 1} versions of packages have known vulnerabilities")
-    return 1 if wrong else 0
+    print(f"audit: {vulnerable or 'none'} of {len(packages) - 1} package versions have known vulnerabilities")
+    return 1 if vulnerable else 0
 
 
 if __name__ == "__main__":

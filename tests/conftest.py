@@ -1,11 +1,11 @@
-"""What our tests want beyond the fixtures that users have (`pytest_outbox.py`, which says where servers come from): short
-names, databases with nothing in them, and servers that a test may kill, flush or freeze.
+"""Fixtures beyond those of `pytest_outbox`: short aliases, empty databases and servers that a test may kill.
 
-Names are random everywhere: two runs may share a server. Nothing here flushes a server that no test started.
+All names are random, so concurrent runs can share a server. Only servers started by a test may be flushed.
 """
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -26,7 +26,7 @@ _HINTS = {
 
 @pytest.fixture(autouse=True)
 def _log_levels() -> Iterator[None]:
-    """A command that runs within a test sets them, and the next test would see records that it does not expect."""
+    """Restore log levels, which commands that run in the test process change."""
     loggers = [logging.getLogger(name) for name in ("outbox", "consumer")]
     before = [logger.level for logger in loggers]
     yield
@@ -56,27 +56,26 @@ def prefix(outbox_key_prefix: str) -> str:
 
 @pytest.fixture(scope="module")
 def new_database_url(postgres_url: str, _outbox_template: str) -> Iterator[Callable[[], str]]:
-    """Makes databases like `database_url`'s, for a test that needs several."""
+    """A factory of migrated databases."""
     with ExitStack() as stack:
         yield lambda: stack.enter_context(new_database(postgres_url, template=_outbox_template))
 
 
 @pytest.fixture
 def empty_databases(postgres_url: str) -> Iterator[Callable[[], str]]:
-    """Makes databases of the test's own with nothing in them."""
+    """A factory of empty databases."""
     with ExitStack() as stack:
         yield lambda: stack.enter_context(new_database(postgres_url))
 
 
 @pytest.fixture
 def empty_database_url(empty_databases: Callable[[], str]) -> str:
-    """One of them."""
     return empty_databases()
 
 
 @pytest.fixture
 def django_database_url(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """`database_url`, where Django's `connection` leads, too; with the tables of examples/django.
+    """`database_url` as Django's default database, with the tables of examples/django.
 
     Django can be set up only once per process. Its settings are unloaded after each test, because every later consumer
     would otherwise connect to this test's dropped database.
@@ -103,12 +102,12 @@ def django_database_url(database_url: str, monkeypatch: pytest.MonkeyPatch) -> I
 def own_postgres() -> Iterator[Callable[..., PostgresServer]]:
     """Starts PostgreSQL servers that the test may kill; takes the arguments of `PostgresServer`.
 
-    They run with fsync off unless the settings say otherwise: a kill of processes loses nothing by it.
+    fsync is off by default, because killing a process does not discard the page cache.
     """
     with ExitStack() as stack:
 
         def start(*, settings: dict[str, str] | None = None, **options: Any) -> PostgresServer:
-            settings = {"fsync": "off", **(settings or {})}
+            settings = {"fsync": "off", "shared_buffers": "16MB", **(settings or {})}
             return stack.enter_context(started(PostgresServer, settings=settings, **options))
 
         yield start
@@ -118,7 +117,7 @@ def own_postgres() -> Iterator[Callable[..., PostgresServer]]:
 def own_valkey() -> Iterator[Callable[..., ValkeyServer]]:
     """Starts servers that the test may kill or flush.
 
-    Takes a key of `redis_servers` (the wheel's Valkey when left out) and the arguments of `ValkeyServer`.
+    Takes a key of `redis_servers` (the wheel's Valkey by default) and the arguments of `ValkeyServer`.
     """
     with ExitStack() as stack:
 
@@ -132,13 +131,17 @@ def own_valkey() -> Iterator[Callable[..., ValkeyServer]]:
 
 @pytest.fixture
 def own_bouncer() -> Iterator[Callable[..., Bouncer]]:
-    """Starts PgBouncer before a server; takes the arguments of `Bouncer`."""
+    """Starts PgBouncer in front of a server; takes the arguments of `Bouncer`."""
     with ExitStack() as stack:
 
         def start(target: str, **options: Any) -> Bouncer:
             return stack.enter_context(started(Bouncer, target=target, **options))
 
         yield start
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # full collections would otherwise rescan every imported module and collected test
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -1,4 +1,4 @@
-"""`make audit`: a finding fails, and silence is never taken for good news. The answers are as osv.dev gives them."""
+"""`make audit` against a mock of osv.dev."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ AUDIT = ROOT / ".ci/audit.py"
 
 
 @contextmanager
-def answering(answer: Callable[[dict[str, Any]], Any]) -> Iterator[str]:
-    """The address of a server that answers each query so."""
+def mock_service(answer: Callable[[dict[str, Any]], Any]) -> Iterator[str]:
+    """Yield the URL of a server that responds to each query with `answer(query)`."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -36,7 +36,7 @@ def answering(answer: Callable[[dict[str, Any]], Any]) -> Iterator[str]:
             pass
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
             yield f"http://127.0.0.1:{server.server_port}/"
@@ -61,28 +61,30 @@ def vulnerable(*names: str) -> Callable[[dict[str, Any]], Any]:
     return answer
 
 
-@pytest.mark.parametrize("name", ["redis", "werkzeug"], ids=["ours", "of one of ours"])
+@pytest.mark.parametrize("name", ["redis", "werkzeug"], ids=["direct", "transitive"])
 def test_a_vulnerability_fails_and_is_named(name: str) -> None:
-    with answering(vulnerable(name)) as url:
+    with mock_service(vulnerable(name)) as url:
         code, lines = audit(url)
     assert code == 1
     assert lines[0].startswith(f"audit: {name} ")
     assert "https://osv.dev/GHSA-1" in lines[0]
 
 
-def test_none_is_no_failure() -> None:
-    with answering(vulnerable()) as url:
+def test_no_vulnerabilities_passes() -> None:
+    with mock_service(vulnerable()) as url:
         code, (line,) = audit(url)
     assert (code, line.startswith("audit: none of ")) == (0, True)
 
 
 @pytest.mark.parametrize("answer", [lambda query: {}, lambda query: None, lambda query: []])
-def test_who_knows_nothing_is_not_believed(answer: Callable[[dict[str, Any]], Any]) -> None:
-    with answering(answer) as url:
+def test_response_without_the_canary_is_reported_as_not_done(answer: Callable[[dict[str, Any]], Any]) -> None:
+    with mock_service(answer) as url:
         code, (line,) = audit(url)
     assert (code, line.startswith("audit: NOT DONE, ")) == (0, True)
 
 
-def test_without_a_network_it_says_so_in_one_line() -> None:
-    code, (line,) = audit("http://127.0.0.1:1/")
+def test_unreachable_service_is_reported_as_not_done() -> None:
+    with mock_service(vulnerable()) as url:
+        pass
+    code, (line,) = audit(url)
     assert (code, line.startswith("audit: NOT DONE, ")) == (0, True)

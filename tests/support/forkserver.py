@@ -1,8 +1,7 @@
-"""Starts our commands fast: a nursery has imported everything, and forks. To import it takes a second of a busy core each time, and the tests
-start thousands of processes.
+"""Start ``python -m MODULE`` quickly, by forking a server that has already imported the packages.
 
-`Child` is a `subprocess.Popen`, for ``python -m MODULE …``. The process is as if it had been started so: its arguments, folder, environment,
-search path, output, its place among the children of who started it, and how it ends.
+Imports cost about a second of CPU time per process, and the tests start hundreds. A `Child` has the same arguments,
+directory, environment, standard streams, parent and exit status as a process started by `subprocess.Popen`.
 """
 
 from __future__ import annotations
@@ -26,30 +25,43 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_LONGEST_REQUEST: Final = 1 << 17
-_asking = threading.Lock()
+_MAX_REQUEST_BYTES: Final = 1 << 17
+_PRELOADED: Final = (
+    "consumer.cli",
+    "consumer.extension",
+    "consumer.worker",
+    "outbox.cli",
+    "outbox.relay",
+    "outbox.writer",
+    "alembic.command",
+    "sqlalchemy.dialects.postgresql.psycopg",
+    "sqlalchemy.ext.asyncio",
+)
+_lock = threading.Lock()
 
 
 class Child(subprocess.Popen[bytes]):
-    """Whoever is no command in this Python, or needs a library before all others, is started in the usual way; so is everybody where
-    there is no Linux."""
+    """Falls back to a normal start for other commands, with LD_PRELOAD, and on systems other than Linux."""
 
-    def _execute_child(self, args: Any, *rest: Any) -> None:  # type: ignore[override]  # what Popen has for each platform
+    def _execute_child(self, args: Any, *rest: Any) -> None:  # Popen has no public hook for creating the process
         _, _, _, _, cwd, environment, _, _, _, *descriptors = rest[:15]
         start_new_session = rest[-2]
         environment = dict(os.environ if environment is None else environment)
         if args[:2] != [sys.executable, "-m"] or "LD_PRELOAD" in environment or sys.platform != "linux":
             super()._execute_child(args, *rest)  # type: ignore[misc]
             return
-        its_input, _, _, its_output, _, its_errors = descriptors
-        streams = [number if given == -1 else given for number, given in enumerate((its_input, its_output, its_errors))]
-        wanted = {
-            "arguments": [str(argument) for argument in args[2:]], "folder": str(cwd or Path.cwd()), "environment": environment, "session": start_new_session,
-        }  # fmt: skip
-        with _asking:
-            nursery = _nursery(os.getpid())
-            socket.send_fds(nursery, [json.dumps(wanted).encode()], streams)
-            self.pid = int(nursery.recv(20))
+        stdin, _, _, stdout, _, stderr = descriptors
+        streams = [number if given == -1 else given for number, given in enumerate((stdin, stdout, stderr))]
+        request = {
+            "arguments": [str(argument) for argument in args[2:]],
+            "folder": str(cwd or Path.cwd()),
+            "environment": environment,
+            "session": start_new_session,
+        }
+        with _lock:
+            server = _server(os.getpid())
+            socket.send_fds(server, [json.dumps(request).encode()], streams)
+            self.pid = int(server.recv(20))
         self._child_created = True
         self._close_pipe_fds(*descriptors)  # type: ignore[attr-defined]
 
@@ -64,60 +76,63 @@ def run(
         try:
             output, errors = child.communicate(input, timeout)
         finally:
-            child.kill()  # it has ended, or takes too long
-    ended = subprocess.CompletedProcess(command, child.returncode, output, errors)
+            child.kill()  # no effect unless it timed out
+    result = subprocess.CompletedProcess(command, child.returncode, output, errors)
     if check:
-        ended.check_returncode()
-    return ended
+        result.check_returncode()
+    return result
 
 
 @cache
-def _nursery(_process_id: int) -> socket.socket:
-    """That of this process: it ends when this is closed, at the latest with us."""
-    ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    # Children whose parent has ended are ours then, to be waited for.
+def _server(_process_id: int) -> socket.socket:
+    """Start this process's fork server, which exits when the returned socket closes."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    # Adopt orphaned descendants, so that `wait` works on the double-forked children.
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     subprocess.Popen(
-        [sys.executable, "-m", "tests.support.forkserver", str(its.fileno())], cwd=ROOT, pass_fds=[its.fileno()], start_new_session=True
-    )  # fmt: skip
-    its.close()
+        [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())],
+        cwd=ROOT,
+        pass_fds=[theirs.fileno()],
+        start_new_session=True,
+    )
+    theirs.close()
     return ours
 
 
-def _serve(asked: socket.socket) -> dict[str, Any]:
-    """Fork for each request, until nobody can ask any more. Returns in the child, with what it is to do."""
+def _serve(requests: socket.socket) -> dict[str, Any]:
+    """Fork for each request, until the socket closes. Returns only in a child, with its request."""
     while True:
-        request, streams, _, _ = socket.recv_fds(asked, _LONGEST_REQUEST, 3)
+        request, streams, _, _ = socket.recv_fds(requests, _MAX_REQUEST_BYTES, 3)
         if not request:
             os._exit(0)
-        told, tells = os.pipe()
-        if between := os.fork():
-            os.close(tells)
-            os.waitpid(between, 0)
-            asked.send(os.read(told, 20))
-            for descriptor in (told, *streams):
+        pid_reader, pid_writer = os.pipe()
+        if intermediate := os.fork():
+            os.close(pid_writer)
+            os.waitpid(intermediate, 0)
+            requests.send(os.read(pid_reader, 20))
+            for descriptor in (pid_reader, *streams):
                 os.close(descriptor)
             continue
         if child := os.fork():
-            os.write(tells, str(child).encode())
+            os.write(pid_writer, str(child).encode())
             os._exit(0)
         for number, descriptor in enumerate(streams):
             os.dup2(descriptor, number)
-        for descriptor in (asked.detach(), told, tells, *streams):
+        for descriptor in (requests.detach(), pid_reader, pid_writer, *streams):
             os.close(descriptor)
         return dict(json.loads(request))
 
 
-def _become(arguments: list[str], folder: str, environment: dict[str, str], session: bool) -> None:
-    """Be ``python -m …``."""
+def _run_module(arguments: list[str], folder: str, environment: dict[str, str], session: bool) -> None:
+    """Run as ``python -m …``."""
     if session:
         os.setsid()
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    at_once = 1 if environment.get("PYTHONUNBUFFERED") or os.isatty(1) else -1
+    buffering = 1 if environment.get("PYTHONUNBUFFERED") or os.isatty(1) else -1
     sys.stdin = open(0, closefd=False)  # noqa: SIM115 - these three are open until the end
-    sys.stdout = open(1, "w", at_once, closefd=False)  # noqa: SIM115
+    sys.stdout = open(1, "w", buffering, closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", 1, errors="backslashreplace", closefd=False)  # noqa: SIM115
     path = environment.get("PYTHONPATH", "")
     sys.path[:] = [folder, *filter(None, path.split(os.pathsep)), *sys.path[1:]]
@@ -127,18 +142,13 @@ def _become(arguments: list[str], folder: str, environment: dict[str, str], sess
 
 
 def main() -> None:
-    """What the nursery does, and then each of its children."""
-    for module in (
-        "consumer.cli",
-        "outbox.cli",
-        "outbox.relay",
-        "tests.faults.fire.work",
-    ):  # the last has all that handlers want
+    """Import the packages, then serve requests."""
+    for module in _PRELOADED:
         importlib.import_module(module)
 
     gc.collect()
-    gc.freeze()  # or each child would copy what is only looked at to be found in use
-    _become(**_serve(socket.socket(fileno=int(sys.argv[1]))))
+    gc.freeze()  # otherwise a child's garbage collector would copy the shared pages
+    _run_module(**_serve(socket.socket(fileno=int(sys.argv[1]))))
 
 
 if __name__ == "__main__":
