@@ -294,7 +294,7 @@ def forget(
     address = settings.database_url.get_secret_value()
     with schemas.connect(address, "consumer forget", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", settings.schema_name)
-        gone, seen = Ledger(name, settings.schema_name).forget_consumer(connection, _GONE_SECONDS)
+        gone, seen = Ledger(name, settings.schema_name).retention.deregister(connection, _GONE_SECONDS)
     if not gone and seen is not None:
         raise SettingsError(
             f"consumer {name!r} was here {format_duration(seen)} ago: it is not gone while it was seen within an hour"

@@ -124,7 +124,7 @@ def show(
     with _opened(name, schema) as (connection, operations):
         selection = selection_of(connection, operations, id)
         with connection.transaction():
-            letters = operations.letters_whole(connection, selection)
+            letters = operations.dead_letters_with_fields(connection, selection)
             if as_json:
                 found = print_list(
                     record(letter) | {"fields": fields_shown(pairs_of(parts), payload)} for letter, parts in letters
@@ -222,7 +222,7 @@ def export(
         selection = selection_of(connection, operations, id, reason, type, topic, key, since, until, limit)
         written = 0
         with _written(output) as file, connection.transaction(), still_at_it("exporting"):
-            for letter, parts in operations.letters_whole(connection, selection):
+            for letter, parts in operations.dead_letters_with_fields(connection, selection):
                 file.write(json.dumps(record(letter) | {"fields": fields_shown(pairs_of(parts), True)}) + "\n")
                 written += 1
         _say_unknown(connection, operations, written, selection)
@@ -258,12 +258,12 @@ def status(name: AnyName = None, as_json: Json = False, schema: Schema = None) -
         _list_consumers(as_json, schema)
         return
     with _opened(name, schema) as (connection, operations):
-        found = operations.sums(connection)
+        found = operations.totals(connection)
         _say_unknown(connection, operations, len(found))
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
-        paused = 0 < limit <= Ledger(name, operations.schema).lately_dead(connection, seconds, limit)
+        paused = 0 < limit <= Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         sums: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
@@ -290,9 +290,9 @@ def status(name: AnyName = None, as_json: Json = False, schema: Schema = None) -
 def _list_consumers(as_json: bool, schema: str | None) -> None:
     found: dict[str, dict[str, int]] = {}
     with _opened(None, schema) as (connection, operations):
-        for name in operations.known(connection):
+        for name in operations.registered_consumers(connection):
             found[name] = {"waiting": 0, "dead": 0}
-            for what, _, count, *_ in Operations(name, operations.schema).sums(connection):
+            for what, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][what] += count
     if as_json:
         typer.echo(json.dumps(found, indent=2))
@@ -368,7 +368,7 @@ def _say_unknown(
     """Explain an empty result: an unknown consumer, no match for the filter, or no rows."""
     if found:
         return
-    if operations.consumer not in (known := operations.known(connection)):
+    if operations.consumer not in (known := operations.registered_consumers(connection)):
         others = f"; there are: {', '.join(map(plain, known))}" if known else ""
         typer.echo(f"no consumer {operations.consumer} has been seen in this schema{others}", err=True)
     elif selection and replace(selection, limit=None) != Selection():

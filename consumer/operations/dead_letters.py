@@ -105,7 +105,10 @@ def choose(connection: Connection, operations: Operations, selection: Selection,
     """
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        kinds, held_back = operations.kinds(connection, selection, _KINDS), operations.held_back(connection, selection)
+        kinds, held_back = (
+            operations.kinds(connection, selection, _KINDS),
+            operations.count_blocked(connection, selection),
+        )
         chosen = Chosen(kinds, held_back)
         for number, first in operations.numbers(connection, selection, by_version):
             chosen._numbers.append(number)
@@ -137,24 +140,24 @@ def requeue(
     def step(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
         ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
-        for number, event_id, cut in operations.hold(connection, numbers, lock=not dry_run):
+        for number, event_id, cut in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
             twice = event_id is not None and event_id in wanted
             ends[number] = Kept.CUT if cut else Kept.WAITING if twice else None
             if not cut and not twice:
                 wanted[event_id or number] = number
         ids = {event_id for event_id in wanted if isinstance(event_id, uuid.UUID)}
-        outcomes = operations.outcomes(connection, ids, lock=False)
+        outcomes = operations.actions.outcomes(connection, ids, lock=False)
         forgotten = set[uuid.UUID]()
         if not dry_run:
-            forgotten = operations.expect(connection, ids - outcomes.keys())
-            outcomes = operations.outcomes(connection, ids, lock=True)
+            forgotten = operations.actions.restore_ledger_rows(connection, ids - outcomes.keys())
+            outcomes = operations.actions.outcomes(connection, ids, lock=True)
         for event_id in ids - forgotten:
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
                 ends[wanted[event_id]] = _REASONS.get(outcome, Kept.DONE)
         ready = [number for number, end in ends.items() if end is None]
         if not dry_run:
-            moved = operations.requeue(connection, ready, first if past_gap else ())
+            moved = operations.actions.requeue(connection, ready, first if past_gap else ())
             ends |= dict.fromkeys(set(ready) - moved, Kept.WAITING)
         return ends
 
@@ -184,15 +187,15 @@ def discard(
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> _Ends:
         ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
-        letters = operations.hold(connection, numbers, lock=True)
+        letters = operations.actions.find_dead_letters(connection, numbers, lock=True)
         ends |= {number: None for number, _, _ in letters}
         if forget:
             ids = {event_id for _, event_id, _ in letters if event_id}
-            busy = set(operations.outcomes(connection, ids, lock=False))
-            busy -= set(operations.outcomes(connection, ids, lock=True))
+            busy = set(operations.actions.outcomes(connection, ids, lock=False))
+            busy -= set(operations.actions.outcomes(connection, ids, lock=True))
             ends |= {number: Kept.BUSY for number, event_id, _ in letters if event_id in busy}
-            operations.forget(connection, ids - busy)
-        operations.discard(connection, [number for number, end in ends.items() if end is None])
+            operations.actions.delete_ledger_rows(connection, ids - busy)
+        operations.actions.discard(connection, [number for number, end in ends.items() if end is None])
         return ends
 
     return _pages(connection, operations, chosen, step, stopping)
@@ -214,7 +217,7 @@ def _pages(
     def transact(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
         with connection.transaction():
             connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            operations.be_patient(connection, _PATIENCE_SECONDS)
+            operations.actions.set_lock_timeout(connection, _PATIENCE_SECONDS)
             return step(numbers, first)
 
     progress = Progress()

@@ -105,11 +105,13 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     yield upkeep_rights(connection, ledger.schema, UPKEEP if for_ever else both(UPKEEP, DEAD_LETTERS))
     yield partition_rights(connection, ledger.schema, "processed_messages")
     with reading(connection):
-        ahead = ledger.seconds_ahead(connection)
-        sums = Operations(ledger.consumer, ledger.schema).sums(connection)
-        keeper = ledger.keeper(connection, MARGIN_SECONDS)
-        present = ledger.partitions(connection)
-        lately = ledger.lately_dead(connection, settings.dead_letter_window_seconds, settings.dead_letter_limit)
+        ahead = ledger.partitions.seconds_ahead(connection)
+        sums = Operations(ledger.consumer, ledger.schema).totals(connection)
+        keeper = ledger.retention.holder(connection, MARGIN_SECONDS)
+        present = ledger.partitions.existing(connection)
+        lately = ledger.dead_letters.count_recent(
+            connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
+        )
     yield from partitions(present, ledger.schema, "processed_messages")
     if ahead < settings.ledger_partition_days * 86_400:
         yield warning(

@@ -21,7 +21,7 @@ from typing import Literal, Protocol
 
 import psycopg
 
-from consumer.ledger import Connection, FailedMessage, Operations, Selection, queues_read
+from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
@@ -77,8 +77,8 @@ def cancel(
     try:
         with connection.transaction():
             connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            operations.be_patient(connection, _PATIENCE_SECONDS)
-            before, done = operations.cancel(connection, job_id)
+            operations.actions.set_lock_timeout(connection, _PATIENCE_SECONDS)
+            before, done = operations.actions.cancel(connection, job_id)
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
         return Cancelled("running")
     if not done and before != "cancelled":  # an earlier cancellation may not have reached Redis
@@ -130,7 +130,7 @@ class JobAdmin:
         self.connection, self.schema, self.lists = connection, schema, lists
         self.owners: dict[str, set[str]] = {}
         self.away: TransportError | None = None
-        for consumer, topic in queues_read(connection, schema):
+        for consumer, topic in registered_queues(connection, schema):
             self.owners.setdefault(queue_of(topic), set()).add(consumer)
         try:
             for state in lists.queues():
@@ -210,9 +210,9 @@ class JobAdmin:
             operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
             with self.connection.transaction():  # one snapshot
                 self.connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-                for outcome in operations.outcomes(self.connection, [job_id], lock=False).values():
+                for outcome in operations.actions.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome
-                for look, into in ((operations.waiting_whole, waiting), (operations.letters_whole, dead)):
+                for look, into in ((operations.waiting_with_fields, waiting), (operations.letters_whole, dead)):
                     for one, parts in look(self.connection, selection):
                         if one.topic in topics:
                             into.append((consumer, one, parts))

@@ -107,7 +107,7 @@ def reconcile(
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.recorded(outbox, consumer.topics, since)
-    processed = Ledger(consumer.name, ledger_schema).processed(ledger, since - _CLOCKS)
+    processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCKS)
     for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
         if not isinstance(event, Recorded):
             assert at is not None

@@ -220,14 +220,14 @@ def test_the_topics_of_several_outboxes_are_kept_apart(bench: RelayHarness) -> N
     consume(bench, both)
     lose(bench)
     consume(bench, both)
-    assert time.time() - some.needed_since(bench.db, DAY).timestamp() == pytest.approx(61 * DAY, abs=60)
+    assert time.time() - some.retention.needed_since(bench.db, DAY).timestamp() == pytest.approx(61 * DAY, abs=60)
     consume(bench, Consumer("both", topics=["other"]))
-    assert time.time() - some.needed_since(bench.db, DAY).timestamp() == pytest.approx(61 * DAY, abs=60)
+    assert time.time() - some.retention.needed_since(bench.db, DAY).timestamp() == pytest.approx(61 * DAY, abs=60)
     bench.db.execute(
         "UPDATE public.consumer_retention SET seen_at = seen_at - interval '30 days' WHERE topic = %s", (TOPIC,)
     )
     consume(bench, Consumer("both", topics=["other"]))
-    assert time.time() - some.needed_since(bench.db, DAY).timestamp() == pytest.approx(30 * DAY, abs=60)
+    assert time.time() - some.retention.needed_since(bench.db, DAY).timestamp() == pytest.approx(30 * DAY, abs=60)
 
 
 def test_processes_of_one_consumer_that_read_other_topics_forget_nothing_of_each_other(bench: RelayHarness) -> None:
@@ -249,9 +249,9 @@ def test_processes_of_one_consumer_that_read_other_topics_forget_nothing_of_each
 def test_who_was_away_for_long_is_not_new_to_its_topics(bench: RelayHarness) -> None:
     """What it wrote down of a topic that it has left is forgotten meanwhile."""
     some, found = Ledger("ledger"), (None, DAY)
-    assert sorted(some.remember(bench.db, DAY, {"here": found, "left": found})) == ["here", "left"]
+    assert sorted(some.retention.register(bench.db, DAY, {"here": found, "left": found})) == ["here", "left"]
     bench.db.execute("UPDATE public.consumer_retention SET seen_at = seen_at - interval '2 days'")
-    assert some.remember(bench.db, DAY, {"here": found}) == []
+    assert some.retention.register(bench.db, DAY, {"here": found}) == []
     assert bench.db.execute("SELECT topic FROM public.consumer_retention WHERE consumer = 'ledger'").fetchall() == [
         ("here",)
     ]
@@ -265,8 +265,10 @@ def test_what_the_outbox_had_is_remembered_for_a_day_more(bench: RelayHarness) -
         """For how many days the ledger remembers after a look, `later` hours after the one before."""
         bench.db.execute("UPDATE public.consumer_retention SET begun_at = begun_at - %s * interval '1 hour'", (later,))
         for _ in range(2):  # two processes
-            some.remember(bench.db, 30 * DAY, {TOPIC: (None if oldest is None else now - oldest * DAY, margin)})
-        return round((time.time() - some.needed_since(bench.db, DAY).timestamp()) / DAY, 2)
+            some.retention.register(
+                bench.db, 30 * DAY, {TOPIC: (None if oldest is None else now - oldest * DAY, margin)}
+            )
+        return round((time.time() - some.retention.needed_since(bench.db, DAY).timestamp()) / DAY, 2)
 
     assert days(None) == 30
     assert days(39) == 40
@@ -621,9 +623,9 @@ def test_a_neighbour_forgets_nothing_that_our_outbox_keeps(bench: RelayHarness) 
 def test_partitions_are_as_wide_and_as_many_as_the_settings_say(bench: RelayHarness) -> None:
     relay(bench)
     consume(bench, ledger_partition_days=2, ledger_partitions_ahead=3)
-    made = [found for found in Ledger("ledger").partitions(bench.db) if not found.default]
+    made = [found for found in Ledger("ledger").partitions.existing(bench.db) if not found.default]
     assert [found.high - found.low for found in made] == [2 * DAY * 1000] * 4
-    assert 6 * DAY <= Ledger("ledger").seconds_ahead(bench.db) <= 8 * DAY
+    assert 6 * DAY <= Ledger("ledger").partitions.seconds_ahead(bench.db) <= 8 * DAY
 
 
 # --- old ids -------------------------------------------------------------------------------------------------------------
@@ -639,7 +641,7 @@ def test_what_was_processed_lately_under_an_old_id_is_remembered(bench: RelayHar
     consume(bench)
     publish_again(bench)
     assert consume(bench) == {str(event_id): 1}
-    assert Ledger("ledger").seconds_ahead(bench.db) > 7 * DAY, "and empty ones that are to come stay"
+    assert Ledger("ledger").partitions.seconds_ahead(bench.db) > 7 * DAY, "and empty ones that are to come stay"
 
 
 def test_a_partition_that_is_held_holds_no_other(bench: RelayHarness) -> None:
@@ -650,16 +652,16 @@ def test_a_partition_that_is_held_holds_no_other(bench: RelayHarness) -> None:
             "INSERT INTO public.processed_messages (consumer, event_id, processed_at) VALUES ('ledger', %s, %s)",
             (aged_id(days), processed),
         )
-    names = [some.drop_partition(bench.db, now) for _ in range(2)]
+    names = [some.partitions.drop_expired(bench.db, now) for _ in range(2)]
     assert names == [old[1], None]
     later = Store().now(bench.db)
-    assert [some.drop_partition(bench.db, later) for _ in range(3)] == [old[0], old[2], None]
+    assert [some.partitions.drop_expired(bench.db, later) for _ in range(3)] == [old[0], old[2], None]
 
 
 def test_a_partition_that_ends_after_what_may_be_forgotten_stays(bench: RelayHarness) -> None:
     name, some, now = make_partition(bench, 30, 10), Ledger("ledger"), Store().now(bench.db)
-    assert some.drop_partition(bench.db, now - timedelta(days=11)) is None
-    assert some.drop_partition(bench.db, now) == name
+    assert some.partitions.drop_expired(bench.db, now - timedelta(days=11)) is None
+    assert some.partitions.drop_expired(bench.db, now) == name
 
 
 def test_what_waits_is_not_forgotten_however_old(bench: RelayHarness) -> None:
@@ -681,12 +683,12 @@ def test_what_waits_is_not_forgotten_however_old(bench: RelayHarness) -> None:
         "SELECT 'ledger', 's', '1-0', 's', unnest(%s::uuid[]), '{}', 'failed'",
         (old,),
     )
-    assert some.drop_partition(bench.db, now) != held
-    assert some.drop_partition(bench.db, now) is None
-    assert some.delete_old(bench.db, now, 10) == 1
+    assert some.partitions.drop_expired(bench.db, now) != held
+    assert some.partitions.drop_expired(bench.db, now) is None
+    assert some.cleanup.delete_expired(bench.db, now, 10) == 1
     assert {row[0] for row in bench.db.execute("SELECT event_id FROM public.processed_messages")} == set(old)
     bench.db.execute("DELETE FROM public.message_failures")
-    assert some.drop_partition(bench.db, now) == held
+    assert some.partitions.drop_expired(bench.db, now) == held
 
 
 def test_looking_for_rows_processed_later_reads_pages_not_the_partition(bench: RelayHarness) -> None:
@@ -706,7 +708,7 @@ def test_looking_for_rows_processed_later_reads_pages_not_the_partition(bench: R
     (read,) = re.findall(r"Heap Blocks: lossy=(\d+)", shown) or ["0"]
     assert "Bitmap Index Scan on processed_messages" in shown
     assert int(read) < 256, "of some 2,000"
-    assert Ledger("ledger").drop_partition(bench.db, Store().now(bench.db)) == name
+    assert Ledger("ledger").partitions.drop_expired(bench.db, Store().now(bench.db)) == name
 
 
 def test_a_writer_into_an_old_partition_is_not_forgotten(bench: RelayHarness) -> None:
@@ -714,8 +716,8 @@ def test_a_writer_into_an_old_partition_is_not_forgotten(bench: RelayHarness) ->
     busy = make_partition(bench, 60, 50)
     some, now = Ledger("ledger"), Store().now(bench.db)
     with psycopg.connect(bench.database_url) as writer, bench.connect(autocommit=True) as other:
-        some.claim(writer, [aged_id(55)])
-        dropping = threading.Thread(target=lambda: some.drop_partition(other, now))
+        some.processed.claim(writer, [aged_id(55)])
+        dropping = threading.Thread(target=lambda: some.partitions.drop_expired(other, now))
         dropping.start()
         waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND pid = %s"
         eventually(lambda: bench.one(waiting, other.info.backend_pid) or not dropping.is_alive())

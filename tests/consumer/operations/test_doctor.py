@@ -131,8 +131,8 @@ def test_a_role_without_rights(bench: RelayHarness) -> None:
         with bench.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")
             some, later = Ledger(ledger.name), datetime.now(UTC) + timedelta(days=1)
-            assert some.delete_old(connection, later, 10) > 0, "these rights are enough"
-            assert some.delete_dead(connection, later, 0, 10) == 1
+            assert some.cleanup.delete_expired(connection, later, 10) > 0, "these rights are enough"
+            assert some.cleanup.delete_dead_letters(connection, later, 0, 10) == 1
     finally:
         bench.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 

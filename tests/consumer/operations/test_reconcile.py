@@ -319,15 +319,15 @@ def test_old_partitions_of_the_ledger_go_and_other_old_rows_little_by_little(dat
             )
         now = Store().now(connection)
         before, later = now - timedelta(days=15), now + timedelta(days=365)
-        assert some.drop_partition(connection, before) == names[0]
-        assert some.drop_partition(connection, before) is None
-        assert [some.delete_old(connection, before, 1) for _ in range(3)] == [1, 1, 0]
+        assert some.partitions.drop_expired(connection, before) == names[0]
+        assert some.partitions.drop_expired(connection, before) is None
+        assert [some.cleanup.delete_expired(connection, before, 1) for _ in range(3)] == [1, 1, 0]
         left = {event_id for (event_id,) in connection.execute("SELECT event_id FROM processed_messages")}
         assert left == {young, other[2]}
         with psycopg.connect(database_url) as busy:
             busy.execute("SELECT FROM processed_messages LIMIT 1")
-            assert some.drop_partition(connection, later) is None, "somebody reads it"
-        assert some.drop_partition(connection, later) == names[1]
+            assert some.partitions.drop_expired(connection, later) is None, "somebody reads it"
+        assert some.partitions.drop_expired(connection, later) == names[1]
 
 
 def test_versions_of_keys_that_stand_still_are_forgotten(bench: RelayHarness) -> None:
@@ -337,5 +337,5 @@ def test_versions_of_keys_that_stand_still_are_forgotten(bench: RelayHarness) ->
     """)
     with bench.connect(autocommit=True) as connection:
         before = Store().now(connection) - timedelta(days=30)
-        assert Ledger("ledger").delete_old(connection, before, 100) == 1
+        assert Ledger("ledger").cleanup.delete_expired(connection, before, 100) == 1
     assert bench.one("SELECT key FROM public.entity_versions") == "new"

@@ -1,0 +1,140 @@
+"""SQL that requeues and discards dead letters and cancels jobs.
+
+Invariants, which prevent deadlocks with workers:
+
+* No method waits for a worker while holding a lock that workers need, except on new ledger rows, which both insert in
+  ID order.
+* Dead letters are locked first, with SKIP LOCKED. They are deleted last, because a worker that dead-letters the same
+  delivery waits for the deletion.
+"""
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Sequence
+from typing import LiteralString
+
+from consumer.ledger.statements import (
+    Connection,
+    ConsumerQueries,
+    milliseconds,
+    uuid_array,
+)
+
+#: A dead letter's topic. In rows that predate the column, it is derived from the stream name.
+TOPIC: LiteralString = "coalesce(topic, split_part(stream, ':', 1))"
+_SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
+
+
+class OperatorActions(ConsumerQueries):
+    """The steps of an operator's action on one consumer. The caller runs them in one transaction."""
+
+    def set_lock_timeout(self, connection: Connection, seconds: float) -> None:
+        """Set lock_timeout for the current transaction."""
+        connection.execute("SELECT set_config('lock_timeout', %s, true)", (milliseconds(seconds),))
+
+    def find_dead_letters(
+        self, connection: Connection, numbers: Sequence[int], lock: bool
+    ) -> list[tuple[int, uuid.UUID | None, bool]]:
+        """Return (number, event ID, truncated) of existing dead letters, by number.
+
+        With `lock`, lock the rows and skip those already locked.
+        """
+        statement = "SELECT id, event_id, cut FROM {dead_letters} WHERE consumer = %s AND id = ANY (%s) ORDER BY id"
+        if lock:
+            statement += _SKIP_LOCKED
+        return self._run(connection, statement, (self.consumer, list(numbers))).fetchall()
+
+    def restore_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
+        """Recreate purged ledger rows as ``waiting``, in ID order, and return the IDs. Waits for concurrent inserts."""
+        statement = """
+            INSERT INTO {processed_messages} (consumer, event_id, outcome)
+            SELECT %s, event_id, 'waiting' FROM unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n) ORDER BY n
+            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
+        """
+        return {event_id for (event_id,) in self._run(connection, statement, (self.consumer, uuid_array(ids)))}
+
+    def outcomes(self, connection: Connection, ids: Iterable[uuid.UUID], lock: bool) -> dict[uuid.UUID, str]:
+        """Return ledger outcomes by primary key. With `lock`, lock the rows and skip those already locked."""
+        statement = """
+            SELECT event_id, outcome FROM {processed_messages}
+            WHERE consumer = %s AND event_id = ANY (%s::uuid[]) ORDER BY event_id
+        """
+        if lock:
+            statement += _SKIP_LOCKED
+        return dict(self._run(connection, statement, (self.consumer, uuid_array(ids))).fetchall())
+
+    def requeue(self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int]) -> set[int]:
+        """Move dead letters to message_failures, due now. The caller must have locked them and their ledger rows.
+
+        Args:
+            past_gap: Numbers that may skip a version gap, unless an earlier version is itself waiting. Checking this
+                reads message_failures.
+
+        Returns:
+            The numbers moved. Events that are already waiting are skipped.
+        """
+        statement = f"""
+            WITH moved AS (
+                INSERT INTO {{message_failures}} (
+                    consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason, past_gap,
+                    error_class, error, first_failed_at, last_failed_at)
+                SELECT consumer, stream, stream_id, {TOPIC}, event_id, type, key, version, fields, 'failed',
+                       id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
+                           SELECT FROM {{message_failures}} w WHERE w.consumer = d.consumer AND w.topic = d.topic
+                           AND w.key = d.key AND w.version < d.version),
+                       error_class, error, first_failed_at, created_at
+                FROM {{dead_letters}} d WHERE id = ANY (%(numbers)s::bigint[])
+                ORDER BY array_position(%(numbers)s::bigint[], id)
+                ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
+            ), marked AS (
+                UPDATE {{processed_messages}} p SET outcome = 'waiting', processed_at = now()
+                FROM moved WHERE p.consumer = %(consumer)s AND p.event_id = moved.event_id
+            )
+            DELETE FROM {{dead_letters}} WHERE id = ANY (%(numbers)s::bigint[])
+            AND (event_id IS NULL OR event_id IN (SELECT event_id FROM moved)) RETURNING id
+        """
+        parameters = {"consumer": self.consumer, "numbers": list(numbers), "past_gap": list(past_gap)}
+        return {number for (number,) in self._run(connection, statement, parameters)}
+
+    def discard(self, connection: Connection, numbers: Sequence[int]) -> None:
+        """Delete dead letters that the caller has locked."""
+        self._run(connection, "DELETE FROM {dead_letters} WHERE id = ANY (%s)", (list(numbers),))
+
+    def delete_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
+        """Delete the ledger rows of dead-lettered events. The caller must have locked them."""
+        statement = (
+            "DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = 'dead'"
+        )
+        self._run(connection, statement, (self.consumer, uuid_array(ids)))
+
+    def cancel(self, connection: Connection, event_id: uuid.UUID) -> tuple[str | None, bool]:
+        """Mark a job as cancelled in the ledger, and remove any scheduled retry.
+
+        Finished jobs and running retries are not cancelled. Waits for a running first attempt. Uses the primary key and
+        message_failures_event.
+
+        Returns:
+            The previous outcome (None if there was no row), and whether this call cancelled the job.
+        """
+        insert = """
+            INSERT INTO {processed_messages} (consumer, event_id, outcome) VALUES (%s, %s, 'cancelled')
+            ON CONFLICT (consumer, event_id) DO NOTHING
+        """
+        if self._run(connection, insert, (self.consumer, event_id)).rowcount:
+            return None, True
+        cancel_retry = """
+            WITH removed AS (
+                DELETE FROM {message_failures} WHERE id IN (
+                    SELECT id FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = %(id)s
+                    FOR UPDATE SKIP LOCKED)
+                RETURNING event_id
+            )
+            UPDATE {processed_messages} p SET outcome = 'cancelled', processed_at = now() FROM removed
+            WHERE p.consumer = %(consumer)s AND p.event_id = removed.event_id AND p.outcome = 'waiting'
+        """
+        if self._run(connection, cancel_retry, {"consumer": self.consumer, "id": event_id}).rowcount:
+            return "waiting", True
+        return self.outcomes(connection, [event_id], lock=False).get(event_id), False

@@ -1,0 +1,108 @@
+"""SQL that workers run on ``dead_letters``.
+
+Invariants:
+
+* A dead letter is written together with the event's ledger row, so an event is never both applied and dead.
+* An undecodable entry has no ledger row. It is deduplicated by stream and entry ID.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from consumer.ledger.entries import entry_id, flatten_fields, size
+from consumer.ledger.retries import LeasedRetry
+from consumer.ledger.statements import (
+    LOCK_TIMEOUT_SECONDS,
+    Connection,
+    ConsumerQueries,
+    milliseconds,
+    with_lock_timeout,
+)
+from outbox.envelope import Envelope
+from outbox.transport import Delivery
+from outbox.transport.base import topic_of
+
+#: Byte and field limits for truncating a dead letter.
+TRUNCATED_BYTES = 1 << 20
+_TRUNCATED_FIELDS = 512
+#: Decodable events up to this size are stored in full, so that they can be requeued.
+MAX_EVENT_BYTES = 256 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A delivery to dead-letter, with its raw fields."""
+
+    delivery: Delivery
+    event: Envelope | None
+    reason: str
+    error: str
+    attempts: int
+    error_class: str | None = None
+
+    def parts(self) -> list[bytes]:
+        """Return alternating names and values; if `cut`, only a prefix of each of the first 512 fields."""
+        parts = flatten_fields(self.delivery)
+        if not self.cut:
+            return parts
+        kept = parts[: 2 * _TRUNCATED_FIELDS]
+        return [part[: TRUNCATED_BYTES // len(kept)] for part in kept]
+
+    @property
+    def cut(self) -> bool:
+        """Whether the fields are stored truncated."""
+        return size(self.delivery) > (MAX_EVENT_BYTES if self.event else TRUNCATED_BYTES)
+
+
+class DeadLetters(ConsumerQueries):
+    """The dead letters of one consumer."""
+
+    def insert(
+        self, connection: Connection, letters: Sequence[DeadLetter], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
+    ) -> None:
+        """Insert dead letters. An undecodable entry is stored once; a conflict waits up to `lock_timeout_seconds`."""
+        statement = with_lock_timeout("""
+            INSERT INTO {dead_letters} (consumer, stream, stream_id, event_id, topic, type, key, version, reason,
+                                        error_class, error, fields, attempts, first_failed_at, cut)
+            SELECT %s, %s, %s, %s::uuid, %s, %s, %s, %s::bigint, %s, %s, %s, %s::bytea[], %s::integer,
+                   coalesce(%s::timestamptz, now()), %s
+            FROM before
+            ON CONFLICT (consumer, stream, stream_id) WHERE event_id IS NULL DO NOTHING RETURNING id
+        """)
+        for letter in letters:
+            delivery, event = letter.delivery, letter.event
+            self._run(
+                connection,
+                statement,
+                (
+                    milliseconds(lock_timeout_seconds),
+                    self.consumer,
+                    delivery.stream,
+                    entry_id(delivery),
+                    event and event.id,
+                    topic_of(delivery.stream),
+                    event and event.type,
+                    event and event.key,
+                    event and event.version,
+                    letter.reason,
+                    letter.error_class,
+                    letter.error,
+                    letter.parts(),
+                    letter.attempts,
+                    delivery.first_failed_at if isinstance(delivery, LeasedRetry) else None,
+                    letter.cut,
+                ),
+            )
+
+    def count_recent(self, connection: Connection, seconds: float, limit: int) -> int:
+        """Count the dead letters of the last `seconds`, up to `limit`. Scans dead_letters_time."""
+        statement = """
+            SELECT count(*) FROM (
+                SELECT FROM {dead_letters}
+                WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) LIMIT %s
+            ) AS recent
+        """
+        row = self._run(connection, statement, (self.consumer, seconds, limit)).fetchone()
+        return int(row[0]) if row else 0

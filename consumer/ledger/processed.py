@@ -1,0 +1,179 @@
+"""SQL for ``processed_messages``, the table that deduplicates events.
+
+Invariants:
+
+* The ledger row (``processed_messages``) is inserted before the effect, in the same transaction. A second transaction
+  for the event waits for the first, then either finds the row (a duplicate) or inserts it.
+* A transaction with several events inserts rows in event ID order, so overlapping batches do not deadlock.
+"""
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
+from __future__ import annotations
+
+import enum
+import uuid
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+
+from consumer.ledger.statements import (
+    LOCK_TIMEOUT_SECONDS,
+    Connection,
+    ConsumerQueries,
+    milliseconds,
+    qualify,
+    uuid_array,
+    with_lock_timeout,
+)
+from consumer.ledger.versions import Entity
+
+
+class ClaimResult(enum.Enum):
+    """The result of `ProcessedMessages.claim_one`."""
+
+    DUPLICATE = b"0"
+    OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or follows a gap
+    READY = b"2"  # the ledger row was inserted, and the version, if any, was advanced
+
+
+class ProcessedMessages(ConsumerQueries):
+    """The ledger rows of one consumer."""
+
+    def __init__(self, consumer: str, schema: str = "public") -> None:
+        super().__init__(consumer, schema)
+        self._tag = f"* consumer {consumer}"  # the marker comes first because PostgreSQL truncates long names
+
+    def claim(
+        self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
+    ) -> set[uuid.UUID]:
+        """Insert ledger rows and return the IDs that were not processed before.
+
+        Waits up to `lock_timeout_seconds` for each concurrent insert of the same row. Locks nothing else.
+        Uses the primary key. Sets application_name for the transaction (see `session.transaction_tag`).
+        """
+        statement = """
+            INSERT INTO {processed_messages} (consumer, event_id)
+            SELECT %s, event_id
+            FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
+                unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
+            ORDER BY n
+            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
+        """
+        return self._insert(connection, statement, ids, lock_timeout_seconds)
+
+    def claim_waiting(
+        self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
+    ) -> set[uuid.UUID]:
+        """Like `claim`, for events locked by `Retries.lock`. Return the IDs whose ledger row was waiting or missing."""
+        statement = """
+            INSERT INTO {processed_messages} AS p (consumer, event_id)
+            SELECT %s, event_id
+            FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
+                unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
+            ORDER BY n
+            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
+            WHERE p.outcome = 'waiting' RETURNING event_id
+        """
+        return self._insert(connection, statement, ids, lock_timeout_seconds)
+
+    def _insert(
+        self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_timeout_seconds: float
+    ) -> set[uuid.UUID]:
+        # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
+        columns = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
+        wanted = set(ids)
+        parameters = milliseconds(lock_timeout_seconds), self.consumer, self._tag, uuid_array(wanted), len(wanted)
+        [(count, claimed)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
+        return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, claimed)))
+
+    # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
+    _CLAIM_ONE = """
+        WITH before AS MATERIALIZED (
+            SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', $1, true),
+                   set_config('application_name', $2, true)
+        ), claimed AS (
+            INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
+            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
+        )"""
+    _CLAIM_UNORDERED = (
+        _CLAIM_ONE
+        + """
+        SELECT result, set_config('lock_timeout', lock_timeout, true)
+        FROM before, (SELECT 2 * count(*) FROM claimed) AS r (result)
+        """
+    )
+    _CLAIM_ORDERED = (
+        _CLAIM_ONE
+        + """, advanced AS (
+            INSERT INTO {entity_versions} AS v (consumer, topic, type, key, version)
+            SELECT $3, $5::text, $6::text, $7::text, CASE WHEN $6 <> '' OR $8::bigint = 1 THEN $8 END FROM claimed
+            ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = $8, updated_at = now()
+            WHERE CASE WHEN $6 = '' THEN coalesce(v.version, 0) = $8 - 1 ELSE coalesce(v.version < $8, true) END
+            RETURNING version
+        )
+        SELECT result, set_config('lock_timeout', lock_timeout, true) FROM before, (
+            SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM claimed) c
+        ) AS r (result)
+        """
+    )
+
+    def claim_one(
+        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
+    ) -> tuple[str, list[str]]:
+        """Return a statement (``$n`` placeholders) and its values: `claim` for one event, yielding a `ClaimResult`.
+
+        With an entity, it also locks the version row and advances it if `version` is in order.
+        """
+        values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
+        if entity is None:
+            return qualify(self.schema, self._CLAIM_UNORDERED), values
+        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, str(version)]
+
+    def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
+        """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
+
+        Its row locks are written to the WAL, so its COMMIT waits for the disk, and thereby for every earlier commit.
+        A transaction that only reads would not. FOR KEY SHARE does not conflict with any statement of another worker.
+        """
+        statement = """
+            SELECT n - 1, outcome
+            FROM set_config('lock_timeout', $1, true), unnest($3::uuid[]) WITH ORDINALITY AS batch (event_id, n),
+                 LATERAL (
+                     SELECT outcome FROM {processed_messages} p WHERE consumer = $2 AND p.event_id = batch.event_id
+                     FOR KEY SHARE
+                 ) AS stored
+        """
+        array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
+        return qualify(self.schema, statement), [milliseconds(lock_timeout_seconds), self.consumer, array]
+
+    def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
+        """Set an outcome other than ``applied`` on ledger rows that this transaction claimed."""
+        statement = """
+            UPDATE {processed_messages} SET outcome = %s, processed_at = now()
+            WHERE consumer = %s AND event_id = ANY (%s::uuid[])
+        """
+        self._run(connection, statement, (outcome, self.consumer, uuid_array(ids)))
+
+    def since(self, connection: Connection, since: datetime) -> Iterator[tuple[uuid.UUID, str, datetime]]:
+        """Stream (ID, outcome, time) of events processed since `since`, by primary key. Requires a transaction."""
+        statement = """
+            SELECT event_id, outcome, processed_at FROM {processed_messages}
+            WHERE consumer = %s AND processed_at >= %s ORDER BY event_id
+        """
+        with connection.cursor(name="processed", binary=True) as cursor:
+            cursor.itersize = 5000
+            cursor.execute(qualify(self.schema, statement), (self.consumer, since))
+            yield from cursor
+
+
+def claim_key(schema: str) -> str:
+    """Return the statement for `consumer.first_time`. It yields a row if ``name`` and ``id`` are new.
+
+    It runs on any driver connection. A second transaction with the same key waits for the first, subject to its own
+    lock_timeout. Locks nothing else. Uses the primary key.
+    """
+    statement = """
+        INSERT INTO {processed_messages} (consumer, event_id) VALUES (%(name)s, %(id)s)
+        ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
+    """
+    return qualify(schema, statement)

@@ -1,0 +1,302 @@
+"""SQL for ``consumer_retention``, the ledger's partitions, and the deletion of expired rows.
+
+Invariants:
+
+* A ledger row is retained while its event can be redelivered to any consumer registered in the schema.
+* The ledger row of a waiting event is never purged, and a dead letter never expires before its ledger row.
+* Deletions are bounded and skip locked rows.
+"""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from consumer.ledger.statements import (
+    Connection,
+    ConsumerQueries,
+    execute,
+    qualify,
+)
+from outbox.postgres.partitions import Partition, Partitions, covered_until
+
+_DAY_MS = 86_400_000
+#: Pages of entity_versions scanned per cleanup call (128 MiB).
+_PAGES_PER_SCAN = 1 << 14
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionHolder:
+    """The consumer and topic that require the longest ledger retention.
+
+    Attributes:
+        seconds: The effective retention.
+        retention_seconds: The configured retention. It is shorter if the outbox still has older events.
+        unseen_seconds: Time since the consumer was last active.
+    """
+
+    consumer: str
+    topic: str
+    seconds: float
+    retention_seconds: int
+    unseen_seconds: float
+
+
+class Retention(ConsumerQueries):
+    """The retention requirements that consumers register in ``consumer_retention``."""
+
+    def register(
+        self, connection: Connection, retention_seconds: int, oldest: Mapping[str, tuple[int | None, int]]
+    ) -> list[str]:
+        """Record this consumer's retention requirements; see `needed_since`.
+
+        A stream may hold events that the outbox has since dropped, if they were republished for a lagging group that
+        caught up first. The previous bound is therefore kept for one to two margins from when this consumer, which may
+        have been down, first sees it advance. Locks this consumer's rows in topic order. Uses the primary key.
+
+        Args:
+            oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
+                and the margin in seconds. A bound of None keeps the stored value.
+
+        Returns:
+            The topics that are new to this consumer.
+        """
+        statement = """
+            WITH unsubscribed AS (
+                DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND topic <> ALL (%(topics)s::text[])
+                AND seen_at < clock_timestamp() - make_interval(secs => retention_seconds)
+            )
+            INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since)
+            SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since)
+            FROM unnest(%(topics)s::text[], %(since)s::bigint[]) AS found (topic, since) ORDER BY topic
+            ON CONFLICT (consumer, topic) DO UPDATE SET
+                retention_seconds = excluded.retention_seconds,
+                seen_at = clock_timestamp(),
+                (outbox_since, before_since, begun_at) = (
+                    SELECT CASE WHEN elapsed THEN excluded.outbox_since
+                                ELSE least(r.outbox_since, excluded.outbox_since) END,
+                           CASE WHEN elapsed THEN r.outbox_since ELSE r.before_since END,
+                           CASE WHEN elapsed THEN clock_timestamp() ELSE r.begun_at END
+                    FROM (SELECT excluded.outbox_since IS NOT NULL
+                              AND r.begun_at < clock_timestamp()
+                                  - make_interval(secs => (%(margins)s::jsonb ->> r.topic)::bigint)
+                    ) AS period (elapsed)
+                )
+            RETURNING topic, xmax = 0  -- in an updated row, xmax is the transaction that locked it
+        """
+        rows = self._run(
+            connection,
+            statement,
+            {
+                "consumer": self.consumer,
+                "retention": retention_seconds,
+                "topics": list(oldest),
+                "since": [since for since, _ in oldest.values()],
+                "margins": json.dumps({topic: margin for topic, (_, margin) in oldest.items()}),
+            },
+        )
+        return [topic for topic, new in rows if new]
+
+    def deregister(self, connection: Connection, unseen_seconds: float) -> tuple[int, float | None]:
+        """Deregister this consumer unless it was active within `unseen_seconds`. Uses the primary key.
+
+        Returns:
+            The number of consumer_retention rows deleted and, if any remain, the seconds since it was active.
+        """
+        delete = """
+            DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND NOT EXISTS (
+                SELECT FROM {consumer_retention} WHERE consumer = %(consumer)s
+                AND seen_at >= clock_timestamp() - make_interval(secs => %(unseen)s))
+        """
+        last_active = """
+            SELECT extract(epoch FROM clock_timestamp() - max(seen_at))::float8
+            FROM {consumer_retention} WHERE consumer = %s
+        """
+        deleted = self._run(connection, delete, {"consumer": self.consumer, "unseen": unseen_seconds}).rowcount
+        [(seconds,)] = self._run(connection, last_active, (self.consumer,))
+        return deleted, seconds
+
+    def needed_since(self, connection: Connection, margin_seconds: int) -> datetime:
+        """Return the time before which ledger rows may be purged.
+
+        It covers every consumer in the schema: its configured retention, and the events that its outbox has or recently
+        had, plus the margin for clock skew. An inactive consumer's last requirement still applies. Reads one row per
+        consumer and topic; this consumer's rows must exist.
+        """
+        row = self._longest(connection, margin_seconds)
+        assert row is not None
+        needed: datetime = row[-1]
+        return needed
+
+    def holder(self, connection: Connection, margin_seconds: int) -> RetentionHolder | None:
+        """Return the consumer that determines `needed_since`, or None if none is registered."""
+        row = self._longest(connection, margin_seconds)
+        return RetentionHolder(*row[:-1]) if row else None
+
+    def _longest(self, connection: Connection, margin_seconds: int) -> tuple[Any, ...] | None:
+        statement = """
+            SELECT consumer, topic, extract(epoch FROM clock_timestamp() - since)::float8, retention_seconds,
+                   extract(epoch FROM clock_timestamp() - seen_at)::float8, since
+            FROM {consumer_retention},
+                 least(clock_timestamp() - make_interval(secs => retention_seconds),
+                       least(outbox_since, before_since) - make_interval(secs => %(margin)s)) AS since
+            ORDER BY since LIMIT 1
+        """
+        return self._run(connection, statement, {"margin": margin_seconds}, binary=True).fetchone()
+
+
+class LedgerPartitions:
+    """The partitions of ``processed_messages``, which all consumers in a schema share."""
+
+    def __init__(self, schema: str) -> None:
+        self.schema = schema
+        self._partitions = Partitions(schema, "processed_messages", "event_id", _timestamp_ms, _first_id)
+        self._held: dict[str, datetime] = {}  # old partitions, with the processed_at that prevents dropping them
+
+    def create(self, connection: Connection, days: int, ahead: int) -> int:
+        """Create current and future ledger partitions of `days` days of UUIDv7 IDs, and return how many.
+
+        See `outbox.postgres.partitions.Partitions.make`.
+
+        Args:
+            connection: In autocommit mode.
+        """
+        now, width = _now_ms(connection), days * _DAY_MS
+        present = self._partitions.present(connection)
+        low = max([now - now % width, *(found.high for found in present if found.low <= now)])
+        return self._partitions.make(connection, low, now + ahead * width, width, busy=now)
+
+    def seconds_ahead(self, connection: Connection) -> float:
+        """Return the seconds of contiguous partition coverage from now; 0 if the present is not covered."""
+        now = _now_ms(connection)
+        return (covered_until(self._partitions.present(connection), now) - now) / 1000
+
+    def existing(self, connection: Connection) -> list[Partition]:
+        """Return every partition of the ledger."""
+        return self._partitions.present(connection)
+
+    def default(self, connection: Connection) -> sql.Identifier | None:
+        """Return the default partition, if it exists."""
+        return self._partitions.default(connection)
+
+    def drop_expired(self, connection: Connection, before: datetime) -> str | None:
+        """Drop the oldest expired managed partition, which holds rows of all consumers, and return its name.
+
+        A partition is expired if its UUIDv7 range precedes `before`, no row was processed later (IDs can be much older
+        than their events), and none of its events is waiting. See `outbox.postgres.partitions.Partitions.drop_oldest`.
+
+        The search for later rows uses processed_messages_time and reads the pages not yet summarized. After one second
+        it is deferred to a later call. A match is cached to avoid repeating the search.
+
+        Args:
+            connection: In autocommit mode.
+        """
+        return self._partitions.drop_oldest(connection, lambda found: self._is_expired(connection, found, before))
+
+    def _is_expired(self, connection: Connection, partition: Partition, before: datetime) -> bool:
+        if partition.high > before.timestamp() * 1000:
+            return False
+        if partition.name in self._held and self._held[partition.name] >= before:
+            return False
+        table = sql.Identifier(partition.schema, partition.name)
+        recent = sql.SQL("SELECT processed_at FROM {} WHERE processed_at >= %s LIMIT 1").format(table)
+        waiting = "SELECT FROM {message_failures} WHERE event_id >= %s::uuid AND event_id < %s::uuid LIMIT 1"
+        try:
+            with connection.transaction():
+                connection.execute("SET LOCAL statement_timeout = '1s'")
+                connection.execute("SET LOCAL enable_seqscan = off")
+                if row := execute(connection, recent, (before,), binary=True).fetchone():
+                    self._held[partition.name] = row[0]
+                    return False
+                bounds = (_first_id(partition.low), _first_id(partition.high))
+                return execute(connection, qualify(self.schema, waiting), bounds).fetchone() is None
+        except psycopg.errors.QueryCanceled:
+            return False
+
+
+class RowCleanup(ConsumerQueries):
+    """Deletes the expired rows that dropping a partition does not remove."""
+
+    def __init__(self, consumer: str, partitions: LedgerPartitions) -> None:
+        super().__init__(consumer, partitions.schema)
+        self._partitions = partitions
+        self._page = 0  # the entity_versions page where cleanup resumes
+
+    def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
+        """Delete up to `limit` ledger rows and `limit` versions last changed before `before`, for all consumers.
+
+        Ledger rows come from the default partition (non-UUIDv7 IDs), excluding waiting events. Scans both tables and
+        locks only the deleted rows. entity_versions can be large and has no index on age, so each call scans the next
+        range of pages.
+
+        `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
+        its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
+        """
+        return self._delete_processed(connection, before, limit) + self._delete_versions(connection, before, limit)
+
+    def _delete_processed(self, connection: Connection, before: datetime, limit: int) -> int:
+        default = self._partitions.default(connection)
+        if default is None:
+            return 0
+        statement = sql.SQL("""
+            DELETE FROM {table} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {table} WHERE processed_at < %s AND outcome <> 'waiting'
+                LIMIT %s FOR UPDATE SKIP LOCKED))
+        """).format(table=default)
+        return execute(connection, statement, (before, limit)).rowcount
+
+    def _delete_versions(self, connection: Connection, before: datetime, limit: int) -> int:
+        count_pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::int"
+        statement = """
+            DELETE FROM {entity_versions} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {entity_versions} v
+                WHERE updated_at < %s AND (type <> '' OR version IS NULL) AND ctid >= %s::tid AND ctid < %s::tid
+                    AND NOT EXISTS (SELECT FROM {dead_letters} d WHERE d.consumer = v.consumer AND d.key = v.key)
+                    AND NOT EXISTS (SELECT FROM {message_failures} f WHERE f.consumer = v.consumer AND f.key = v.key)
+                LIMIT %s FOR UPDATE SKIP LOCKED))
+        """
+        [(pages,)] = execute(connection, count_pages, (qualify(self.schema, "{entity_versions}"),))
+        first = self._page if self._page < pages else 0
+        end = first + _PAGES_PER_SCAN
+        deleted = self._run(connection, statement, (before, f"({first},0)", f"({end},0)", limit)).rowcount
+        if deleted < limit:
+            self._page = end
+        return deleted
+
+    def delete_dead_letters(self, connection: Connection, before: datetime, days: int, limit: int) -> int:
+        """Delete up to `limit` of this consumer's dead letters that are older than both `days` and `before`.
+
+        `before` ensures that none expires before its ledger row (see `Retention.needed_since`). Scans
+        dead_letters_time, locks only the deleted rows, and skips locked ones.
+        """
+        statement = """
+            DELETE FROM {dead_letters} WHERE id = ANY (ARRAY(
+                SELECT id FROM {dead_letters}
+                WHERE consumer = %s AND created_at < least(%s, clock_timestamp() - make_interval(days => %s))
+                ORDER BY created_at LIMIT %s FOR UPDATE SKIP LOCKED))
+        """
+        return self._run(connection, statement, (self.consumer, before, days, limit)).rowcount
+
+
+def _now_ms(connection: Connection) -> int:
+    """Milliseconds since 1970 by the database's clock."""
+    row = execute(connection, "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint").fetchone()
+    assert row is not None
+    return int(row[0])
+
+
+def _timestamp_ms(event_id: str) -> int:
+    """Return the first 48 bits of a UUID: the UUIDv7 timestamp."""
+    return uuid.UUID(event_id).int >> 80
+
+
+def _first_id(milliseconds: int) -> str:
+    """The smallest UUID whose first 48 bits are this instant, as in a UUIDv7 (RFC 9562, section 5.7)."""
+    return str(uuid.UUID(int=milliseconds << 80))

@@ -1,0 +1,298 @@
+"""SQL for ``message_failures``: scheduled retries and parked events.
+
+Invariants:
+
+* An event waiting for a retry, a handler or an earlier version has a ``message_failures`` row and a ``waiting`` ledger
+  row, written atomically; Redis is then no longer needed. The transaction that resolves it locks the former row, which
+  other workers skip, and changes both.
+* A worker resolves a row only while the row carries its lease token.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import groupby
+from typing import Any
+
+from consumer.ledger.entries import entry_id, flatten_fields
+from consumer.ledger.statements import (
+    LOCK_TIMEOUT_SECONDS,
+    Connection,
+    ConsumerQueries,
+    milliseconds,
+    with_lock_timeout,
+)
+from consumer.ledger.versions import Entity
+from outbox.envelope import Envelope
+from outbox.transport import Delivery
+from outbox.transport.base import topic_of
+
+#: Approximate limit on the stored size of the events in one lease. At least one event is leased.
+LEASED_BYTES = 16 << 20
+_NO_LEASE = uuid.UUID(int=0)
+
+
+@dataclass(slots=True)
+class LeasedRetry(Delivery):
+    """An event leased from ``message_failures``. It is no longer pending in Redis.
+
+    Attributes:
+        id: The row ID.
+        lease: The token that distinguishes this lease from later ones.
+        reason: ``failed`` (a retry), ``no_handler`` or ``gap`` (earlier versions are missing).
+        attempts: Failures that count towards the retry limit.
+        tries: All failures.
+        starts: Starts since the last recorded outcome, including this one.
+        expired: Its parking deadline has passed.
+        past_gap: It may be applied even if earlier versions are missing.
+        first_failed_at: When it first failed or was parked.
+    """
+
+    id: int = 0
+    lease: uuid.UUID = _NO_LEASE
+    reason: str = "failed"
+    attempts: int = 0
+    tries: int = 0
+    starts: int = 1
+    expired: bool = False
+    past_gap: bool = False
+    first_failed_at: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduledRetry:
+    """An event to schedule for retry or to park.
+
+    Attributes:
+        delivery: The original delivery.
+        event: The decoded event; None for a requeued entry that is still undecodable.
+        reason: See `LeasedRetry`.
+        seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
+        attempts, tries, starts: The new counter values.
+        error_class, error: The handler's exception.
+    """
+
+    delivery: Delivery
+    event: Envelope | None
+    reason: str
+    seconds: float
+    attempts: int = 0
+    tries: int = 0
+    starts: int = 0
+    error_class: str | None = None
+    error: str | None = None
+
+
+class Retries(ConsumerQueries):
+    """The scheduled retries and parked events of one consumer."""
+
+    def lease(
+        self, connection: Connection, seconds: float, limit: int, suspects: bool = True
+    ) -> tuple[list[LeasedRetry], float | None]:
+        """Lease up to `limit` due events for `seconds`, or fewer if they are large.
+
+        Skips locked rows. Scans message_failures_due and locks only the selected rows.
+
+        Args:
+            connection: In autocommit mode.
+            suspects: Include events that were started without a recorded outcome. They come first, one per lease.
+
+        Returns:
+            The events, and the seconds until the next one is due (None if there is none).
+        """
+        statement = """
+            WITH due AS MATERIALIZED (
+                SELECT id, next_attempt_at, pg_column_size(fields) AS size FROM {message_failures}
+                WHERE consumer = %s AND next_attempt_at <= now() AND (starts > 0) = %s
+                ORDER BY next_attempt_at, id LIMIT %s FOR UPDATE SKIP LOCKED
+            ), sized AS (
+                SELECT id, next_attempt_at, sum(size) OVER (ORDER BY next_attempt_at, id) - size AS bytes_before
+                FROM due
+            ), leased AS (
+                UPDATE {message_failures} f
+                SET lease = %s, starts = starts + 1, next_attempt_at = clock_timestamp() + make_interval(secs => %s)
+                FROM sized WHERE f.id = sized.id AND bytes_before < %s
+                RETURNING f.*, sized.next_attempt_at AS was_due_at
+            )
+            SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
+                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at
+            FROM leased ORDER BY was_due_at, id
+        """
+        token = uuid.uuid4()
+        for suspect, number in ((True, 1), (False, limit))[not suspects :]:
+            parameters = (self.consumer, suspect, number, token, seconds, LEASED_BYTES)
+            if rows := self._run(connection, statement, parameters, binary=True).fetchall():
+                return [_leased(row, token) for row in rows], 0.0
+        next_due = """
+            SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {message_failures} WHERE consumer = %s
+        """
+        [(due_seconds,)] = self._run(connection, next_due, (self.consumer,))
+        return [], due_seconds
+
+    def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
+        """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
+        statement = """
+            SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
+                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at
+            FROM {message_failures} WHERE consumer = %s AND next_attempt_at > now() AND lease = %s ORDER BY id
+        """
+        return [_leased(row, token) for row in self._run(connection, statement, (self.consumer, token), binary=True)]
+
+    def lock(
+        self, connection: Connection, leased: Sequence[LeasedRetry], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
+    ) -> set[int]:
+        """Lock the rows that still belong to this lease and return their IDs. Uses the primary key."""
+        statement = with_lock_timeout("""
+            SELECT f.id FROM before, {message_failures} f WHERE f.id = ANY (%s::bigint[]) AND lease = %s
+            ORDER BY f.id FOR UPDATE OF f
+        """)
+        parameters = (milliseconds(lock_timeout_seconds), [row.id for row in leased], leased[0].lease)
+        return {row_id for (row_id,) in self._run(connection, statement, parameters) if row_id}
+
+    def schedule(self, connection: Connection, retries: Sequence[ScheduledRetry]) -> None:
+        """Insert or update the message_failures rows of events that this transaction has claimed."""
+        insert = """
+            INSERT INTO {message_failures} (
+                consumer, stream, stream_id, topic, event_id, type, key, version, fields,
+                reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error)
+            SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
+                   %(version)s::bigint, %(fields)s::bytea[], %(reason)s,
+                   clock_timestamp() + make_interval(secs => %(seconds)s),
+                   CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
+                   %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s
+            ON CONFLICT (consumer, event_id) DO NOTHING
+        """
+        update = """
+            UPDATE {message_failures} f SET
+                next_attempt_at = CASE
+                    WHEN %(reason)s = 'failed' OR reason <> %(reason)s
+                    THEN clock_timestamp() + make_interval(secs => %(seconds)s) ELSE give_up_at END,
+                give_up_at = CASE
+                    WHEN %(reason)s = 'failed' THEN NULL
+                    WHEN reason <> %(reason)s THEN clock_timestamp() + make_interval(secs => %(seconds)s)
+                    ELSE give_up_at END,
+                reason = %(reason)s, lease = NULL, attempts = %(attempts)s, tries = %(tries)s, starts = %(starts)s,
+                event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
+                    SELECT FROM {message_failures} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
+                type = %(type)s, key = %(key)s, version = %(version)s,
+                error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
+                last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END
+            WHERE id = %(id)s
+        """
+        for retry in retries:
+            delivery, event = retry.delivery, retry.event
+            values = {
+                "consumer": self.consumer,
+                "stream": delivery.stream,
+                "receipt": entry_id(delivery),
+                "topic": topic_of(delivery.stream),
+                "event_id": event and event.id,
+                "type": event and event.type,
+                "key": event and event.key,
+                "version": event and event.version,
+                "reason": retry.reason,
+                "seconds": retry.seconds,
+                "attempts": retry.attempts,
+                "tries": retry.tries,
+                "starts": retry.starts,
+                "error_class": retry.error_class,
+                "error": retry.error,
+            }
+            if isinstance(delivery, LeasedRetry):
+                self._run(connection, update, values | {"id": delivery.id})
+            else:
+                self._run(connection, insert, values | {"fields": flatten_fields(delivery)})
+
+    def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
+        """Delete the locked message_failures rows of finished or dead-lettered events."""
+        statement = "DELETE FROM {message_failures} WHERE id = ANY (%s::bigint[])"
+        self._run(connection, statement, ([row.id for row in leased],))
+
+    def release(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
+        """Release leased events that were not started. Locks only their rows, and skips locked ones."""
+        statement = """
+            UPDATE {message_failures}
+            SET lease = NULL, starts = greatest(starts - 1, 0), next_attempt_at = clock_timestamp()
+            WHERE id IN (
+                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
+            )
+        """
+        for lease, rows in groupby(leased, key=lambda row: row.lease):
+            self._run(connection, statement, ([row.id for row in rows], lease))
+
+    def wake_successors(self, connection: Connection, reached: Mapping[Entity, int], limit: int) -> None:
+        """Make up to `limit` consecutive successors of each version due. Scans message_failures_gap.
+
+        Skipping locked rows is safe: the holder either waits for this transaction's version lock and then sees the new
+        version, or does not need it.
+        """
+        statement = """
+            WITH found AS MATERIALIZED (
+                SELECT found.id
+                FROM unnest(%s::text[], %s::text[], %s::bigint[]) AS reached (topic, key, version),
+                     LATERAL (
+                        SELECT id, version, row_number() OVER (ORDER BY version) AS n FROM (
+                            SELECT id, f.version FROM {message_failures} f
+                            WHERE consumer = %s AND reason = 'gap' AND f.topic = reached.topic AND f.key = reached.key
+                                AND f.version > reached.version
+                            ORDER BY f.version LIMIT %s
+                        ) AS after
+                     ) AS found
+                WHERE found.version = reached.version + found.n
+            )
+            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id IN (
+                SELECT id FROM {message_failures}
+                WHERE id IN (SELECT id FROM found) AND lease IS NULL AND next_attempt_at > now() FOR UPDATE SKIP LOCKED
+            )
+        """
+        ordered = sorted(reached)
+        self._run(
+            connection,
+            statement,
+            ([e.topic for e in ordered], [e.key for e in ordered], [reached[e] for e in ordered], self.consumer, limit),
+        )
+
+    def wake_types(self, connection: Connection, types: Sequence[str], limit: int) -> int:
+        """Make up to `limit` events due that were parked for a handler of these types. Scans message_failures_type."""
+        statement = """
+            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id IN (
+                SELECT id FROM {message_failures}
+                WHERE consumer = %s AND reason = 'no_handler' AND type = ANY (%s::text[]) AND lease IS NULL
+                    AND next_attempt_at > now()
+                LIMIT %s FOR UPDATE SKIP LOCKED
+            )
+        """
+        return self._run(connection, statement, (self.consumer, list(types), limit)).rowcount
+
+    def count(self, connection: Connection, limit: int) -> int:
+        """Count this consumer's scheduled retries, up to `limit`. Can use message_failures_failed."""
+        statement = """
+            SELECT count(*) FROM (
+                SELECT FROM {message_failures} WHERE consumer = %s AND reason = 'failed' LIMIT %s
+            ) AS scheduled
+        """
+        row = self._run(connection, statement, (self.consumer, limit)).fetchone()
+        return int(row[0]) if row else 0
+
+
+def _leased(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
+    stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first = row
+    fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
+    return LeasedRetry(
+        stream,
+        receipt,
+        fields,
+        tries + starts,
+        number,
+        token,
+        reason,
+        attempts,
+        tries,
+        starts,
+        expired,
+        past_gap,
+        first,
+    )

@@ -1,0 +1,50 @@
+"""SQL that reads or changes the state of a database session.
+
+Invariant: no change outlives the transaction, because a pooler may give the session to another client.
+"""
+
+from __future__ import annotations
+
+from consumer.ledger.statements import (
+    Connection,
+    execute,
+)
+
+
+def transaction_tag(connection: Connection) -> bytes | None:
+    """Return the last reported application_name, without a round trip.
+
+    PostgreSQL reports every change, including the reset when a tagged transaction ends.
+    """
+    return None if connection.closed else connection.pgconn.parameter_status(b"application_name")
+
+
+def set_local(connection: Connection, **settings: str) -> None:
+    """Change settings until the transaction ends."""
+    query = "SELECT set_config(name, value, true) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
+    execute(connection, query, (list(settings), list(settings.values())))
+
+
+def identify(connection: Connection) -> tuple[str, str]:
+    """Return a value that identifies the running server and the database, and the connection's search path."""
+    query = """
+        SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database(),
+               current_setting('search_path')
+    """
+    with connection.transaction():
+        [(identity, search_path)] = execute(connection, query)
+    return identity, search_path
+
+
+def is_changed(connection: Connection) -> bool:
+    """Return whether the session's role or settings have changed (see pg_settings.source)."""
+    row = execute(
+        connection,
+        """
+        SELECT current_user <> %(user)s OR session_user <> %(user)s OR EXISTS (
+            SELECT FROM pg_settings WHERE source = 'session'
+            AND name <> ALL ('{application_name,lock_timeout,transaction_isolation}'))
+        """,
+        {"user": connection.info.user},
+    ).fetchone()
+    return bool(row and row[0])

@@ -1,0 +1,86 @@
+"""Composition and execution of the ledger's statements.
+
+Invariants:
+
+* Table names are schema-qualified, so a handler's search_path cannot redirect a statement.
+* Lock waits are bounded, because the holder may be frozen; a timeout raises ``LockNotAvailable``. This limit does not
+  apply to handlers' statements or to COMMIT.
+"""
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import tuple_row
+
+Connection = psycopg.Connection[Any]
+
+#: Default lock timeout.
+LOCK_TIMEOUT_SECONDS = 2.0
+_TABLES = ("processed_messages", "entity_versions", "message_failures", "dead_letters", "consumer_retention")
+
+
+class ConsumerQueries:
+    """Base class for the statements of one consumer in one schema."""
+
+    def __init__(self, consumer: str, schema: str = "public") -> None:
+        self.consumer = consumer
+        self.schema = schema
+
+    def _run(
+        self, connection: Connection, statement: str, parameters: Any = None, *, binary: bool = False
+    ) -> psycopg.Cursor[tuple[Any, ...]]:
+        return execute(connection, qualify(self.schema, statement), parameters, binary=binary)
+
+
+@lru_cache(maxsize=1024)
+def qualify(schema: str, statement: str) -> str:
+    """Replace each ``{table}`` with its quoted, schema-qualified name. Cached, because it runs for every event."""
+    return sql.SQL(statement).format(**{name: sql.Identifier(schema, name) for name in _TABLES}).as_string(None)
+
+
+def with_lock_timeout(statement: str, columns: str = "work.*") -> str:
+    """Wrap a statement to set and restore lock_timeout without an extra round trip.
+
+    The timeout becomes the first parameter. The statement must select from `before`. An empty result becomes one row
+    of NULLs: an inner join could short-circuit and never restore the setting.
+    """
+    return f"""
+        WITH before AS MATERIALIZED (
+            SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', %s, true)
+        ), work AS ({statement}), after AS MATERIALIZED (
+            SELECT set_config('lock_timeout', lock_timeout, true) FROM before, (SELECT count(*) FROM work) AS finished
+        )
+        SELECT {columns} FROM after LEFT JOIN work ON true
+    """
+
+
+def execute(
+    connection: Connection, query: Any, parameters: Any = None, *, binary: bool = False
+) -> psycopg.Cursor[tuple[Any, ...]]:
+    """Execute with tuple rows. A `row_factory` set by a handler could make a duplicate appear new.
+
+    Args:
+        binary: Required for dates, whose text form psycopg parses only in the ISO DateStyle.
+    """
+    return psycopg.Cursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
+
+
+def milliseconds(seconds: float) -> str:
+    """Format a lock_timeout of at least 1 ms, because 0 disables the timeout."""
+    return str(max(1, round(seconds * 1000)))
+
+
+def uuid_array(ids: Iterable[uuid.UUID]) -> str:
+    """Return an array literal, sorted to prevent deadlocks.
+
+    psycopg sends a literal faster than a list, and UUIDs are faster to format without hyphens.
+    """
+    return "{" + ",".join(sorted([f"{event_id.int:032x}" for event_id in ids])) + "}"
