@@ -1,1 +1,45 @@
-"""TRANSITION: the consumer's side of the outbox commands."""
+"""Implements `outbox.extension.ConsumerExtension`. Loaded through an entry point."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from consumer.ledger.inspection import (
+    count_dead_letters,
+    count_waiting_events,
+    dead_letters,
+    ledger_rows,
+    subscriptions,
+    table_sizes,
+    waiting_events,
+)
+from outbox.errors import SettingsError
+from outbox.settings import DashboardSettings
+
+__all__ = [
+    "count_dead_letters",
+    "count_waiting_events",
+    "dead_letters",
+    "ledger_rows",
+    "load_dashboard",
+    "subscriptions",
+    "table_sizes",
+    "waiting_events",
+]
+
+
+def load_dashboard() -> Callable[[DashboardSettings, str], None]:
+    """Return the function that serves the dashboard, given its settings and the consumer schema.
+
+    Raises:
+        SettingsError: The `dashboard` extra is not installed.
+    """
+    try:
+        from consumer.dashboard.server import serve
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] in ("consumer", "outbox"):
+            raise
+        raise SettingsError(
+            "the dashboard requires the `dashboard` extra: pip install '/path/to/outbox-consumer[dashboard]'"
+        ) from None
+    return serve

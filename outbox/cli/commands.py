@@ -164,9 +164,11 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
     """Warn about `outbox.settings.unknown_variables`, on standard error if logging is not configured."""
     for name, meant in unknown_variables(*read).items():
         _log.warning(
-            "nothing reads the variable %s%s", name, f"; {meant} is meant, most likely" if meant else "",
+            "nothing reads the variable %s%s",
+            name,
+            f"; {meant} is meant, most likely" if meant else "",
             extra={"action": "unknown_variable", "variable": name},
-        )  # fmt: skip
+        )
 
 
 def run_migrate(branch: schemas.Branch, schema: str, sql: bool, as_json: bool) -> None:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from threading import Thread
 
 from outbox.envelope import TOPIC_PATTERN, is_queue
+from outbox.extension import consumer_extension
 from outbox.postgres import schema as schemas
 from outbox.settings import check_schema, database_url_from_environment
 from outbox.store import Connection, Store
@@ -25,7 +26,7 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
     def complete(incomplete: str) -> list[str]:
         found: list[str] = []
 
-        def ask() -> None:
+        def query() -> None:
             with suppress(Exception):
                 schema = check_schema(os.environ.get("OUTBOX_SCHEMA") or "public")
                 with schemas.connect(
@@ -33,17 +34,17 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
                 ) as connection:
                     found.extend(names(Store(schema), connection))
 
-        asking = Thread(target=ask, daemon=True)
-        asking.start()
-        asking.join(_SECONDS)
+        thread = Thread(target=query, daemon=True)
+        thread.start()
+        thread.join(_SECONDS)
         return sorted({name for name in found if name.startswith(incomplete) and re.fullmatch(TOPIC_PATTERN, name)})
 
     return complete
 
 
-def _consumers(store: Store, connection: Connection) -> Iterable[str]:
+def _consumers(_store: Store, connection: Connection) -> Iterable[str]:
     schema = check_schema(os.environ.get("CONSUMER_SCHEMA") or "public")
-    return [consumer for consumer, _, _ in store.ledgers(connection, schema) or ()]
+    return [consumer for consumer, _, _ in consumer_extension().subscriptions(connection, schema) or ()]
 
 
 topics = _completing(lambda store, connection: [topic_of(head.stream) for head in store.heads(connection)])

@@ -85,9 +85,12 @@ class Screen:
     def _title(self, last: StatusSnapshot) -> Text:
         status = last.found.status
         words = [
-            f"outbox {self.schema}", time.strftime("%H:%M:%S"), f"relays {'?' if status.relays is None else status.relays}",
-            f"batch {status.batch:,}", f"{unsealed(last.found):,} not sealed",
-        ]  # fmt: skip
+            f"outbox {self.schema}",
+            time.strftime("%H:%M:%S"),
+            f"relays {'?' if status.relays is None else status.relays}",
+            f"batch {status.batch:,}",
+            f"{unsealed(last.found):,} not sealed",
+        ]
         if status.memory_share is not None:
             words.append(f"Redis memory {status.memory_share:.0%}")
         return Text(" · ".join(words), style="bold", no_wrap=True, overflow="ellipsis")
@@ -121,12 +124,29 @@ def _warnings(lines: Sequence[str], most: int) -> list[Text]:
 
 #: Column priorities. A narrow terminal drops the lowest first.
 _STREAM_COLUMNS = {
-    "stream": 9, "group": 9, "applied/s": 7, "behind": 8, "oldest": 6, "pending": 5, "waiting": 3, "dead": 4, "unpublished": 2,
+    "stream": 9,
+    "group": 9,
+    "applied/s": 7,
+    "behind": 8,
+    "oldest": 6,
+    "pending": 5,
+    "waiting": 3,
+    "dead": 4,
+    "unpublished": 2,
     "entries": 1,
-}  # fmt: skip
+}
 _QUEUE_COLUMNS = {
-    "queue": 9, "consumer": 8, "done/s": 6, "ready": 9, "oldest": 7, "running": 5, "delayed": 3, "orphaned": 4, "waiting": 1, "dead": 2,
-}  # fmt: skip
+    "queue": 9,
+    "consumer": 8,
+    "done/s": 6,
+    "ready": 9,
+    "oldest": 7,
+    "running": 5,
+    "delayed": 3,
+    "orphaned": 4,
+    "waiting": 1,
+    "dead": 2,
+}
 
 
 def _streams(last: StatusSnapshot, width: int, height: int) -> Table | None:
@@ -152,10 +172,16 @@ def _cells(last: StatusSnapshot, stream: StreamStatus, group: GroupStatus | None
     rate = last.rates.applied.get((stream.stream, group.name)) if last.rates else None
     behind = _behind(stream, group)
     return [
-        stream.stream, group.name, "?" if rate is None else f"{rate:,.0f}", _number(behind),
-        format_duration(group.unacknowledged_seconds or 0) if behind else "-", _number(group.pending),
-        _number(group.waiting), _number(group.dead), *shared,
-    ]  # fmt: skip
+        stream.stream,
+        group.name,
+        "?" if rate is None else f"{rate:,.0f}",
+        _number(behind),
+        format_duration(group.unacknowledged_seconds or 0) if behind else "-",
+        _number(group.pending),
+        _number(group.waiting),
+        _number(group.dead),
+        *shared,
+    ]
 
 
 def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
@@ -168,11 +194,19 @@ def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
             _number(None if all_of_them is None else sum(n for (at, _), n in all_of_them.items() if at == stream))
             for all_of_them in (found.aside.waiting, found.aside.dead)
         ]
-        rows.append([
-            queue.queue, queue.group or "no consumer", "-" if rate is None else f"{rate:,.0f}", _number(queue.counts["ready"]),
-            "-" if queue.oldest_ready_seconds is None else format_duration(queue.oldest_ready_seconds),
-            _number(queue.counts["running"]), _number(queue.counts["delayed"]), _number(queue.orphaned), *aside,
-        ])  # fmt: skip
+        rows.append(
+            [
+                queue.queue,
+                queue.group or "no consumer",
+                "-" if rate is None else f"{rate:,.0f}",
+                _number(queue.counts["ready"]),
+                "-" if queue.oldest_ready_seconds is None else format_duration(queue.oldest_ready_seconds),
+                _number(queue.counts["running"]),
+                _number(queue.counts["delayed"]),
+                _number(queue.orphaned),
+                *aside,
+            ]
+        )
     return _table(_QUEUE_COLUMNS, rows, width, height)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from outbox.doctor import TRANSACTION_SECONDS, Finding, error, parted, warning
+from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
 from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Overview, StreamStatus, overview
 from outbox.settings import RelaySettings
@@ -78,11 +78,11 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
     published, applied = 0.0, {}
     for stream in now.status.streams:
         old = earlier.get(stream.stream)
-        came = now.sealed.get(stream.stream, 0)
-        recorded += came
+        sealed = now.sealed.get(stream.stream, 0)
+        recorded += sealed
         if old is None or old.unpublished is None or stream.unpublished is None:
             continue
-        new = max(0, came + old.unpublished - stream.unpublished)
+        new = max(0, sealed + old.unpublished - stream.unpublished)
         published += new
         left = {group.name: left_for(group) for group in old.groups}
         for group in stream.groups:
@@ -104,25 +104,30 @@ def left_for(group: GroupStatus) -> int | None:
 
 def problems(found: Overview) -> list[Finding]:
     """Return current problems and their remedies, errors first."""
-    seen = [*_of_the_relay(found), *_of_consumers(found)]
+    seen = [*_relay_problems(found), *_consumer_problems(found)]
     if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
-        seen.append(warning(
-            "oldest-transaction", f"a transaction is open for {format_duration(found.oldest_transaction_seconds)}", "See: outbox doctor"
-        ))  # fmt: skip
+        seen.append(
+            warning(
+                "oldest-transaction",
+                f"a transaction is open for {format_duration(found.oldest_transaction_seconds)}",
+                "See: outbox doctor",
+            )
+        )
     return sorted(seen, key=lambda finding: finding.level != "error")
 
 
-def _of_the_relay(found: Overview) -> Iterator[Finding]:
+def _relay_problems(found: Overview) -> Iterator[Finding]:
     status = found.status
     if status.redis_error:
         yield error(
-            "redis-unavailable", f"Redis does not answer: {status.redis_error}",
+            "redis-unavailable",
+            f"Redis does not answer: {status.redis_error}",
             "Nothing is lost, the outbox keeps it. See that the server runs, and REDIS_URL.",
-        )  # fmt: skip
+        )
     if status.stale:
-        yield error("stale-relay", *parted(status.stale))
+        yield error("stale-relay", *split_remedy(status.stale))
     elif status.moved:
-        yield error("relay-missing", *parted(NOT_ADOPTED))
+        yield error("relay-missing", *split_remedy(NOT_ADOPTED))
     elif status.relays == 0 and not status.redis_error:  # relays disconnect between retries while Redis fails
         yield error("relay-missing", "no relay is connected", "Start one: outbox relay")
     for stream in status.streams:
@@ -130,7 +135,7 @@ def _of_the_relay(found: Overview) -> Iterator[Finding]:
             yield _pause(stream)
         if stream.error and stream.error != status.redis_error:
             what = f"stream {stream.stream} cannot be used: {stream.error}"
-            yield error("stream-unusable", *parted(what, "See: outbox doctor"))
+            yield error("stream-unusable", *split_remedy(what, "See: outbox doctor"))
     late = [age for _, age in status.unsealed.values()]
     late += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished]
     if late and max(late) > _LATE_SECONDS and status.relays != 0 and not status.redis_error:
@@ -148,23 +153,26 @@ def _pause(stream: StreamStatus) -> Finding:
     return error("stream-paused", what, do.get(stream.paused or "", ""))
 
 
-def _of_consumers(found: Overview) -> Iterator[Finding]:
+def _consumer_problems(found: Overview) -> Iterator[Finding]:
     for stream in found.status.streams:
         for group in stream.groups:
             if group.there is False:
                 yield warning(
-                    "group-missing", f"group {group.name} of {stream.stream} is not in Redis",
+                    "group-missing",
+                    f"group {group.name} of {stream.stream} is not in Redis",
                     "It is made again when its consumer comes; outbox drop-group if that is gone for good.",
-                )  # fmt: skip
+                )
             elif (
                 not is_queue(stream.stream)
                 and group.unacknowledged
                 and (group.unacknowledged_seconds or 0) > BEHIND_SECONDS
             ):
                 yield warning(
-                    "group-behind", f"consumer {group.name} has {group.unacknowledged:,} events of {stream.stream} to do, the oldest "
-                    f"{format_duration(group.unacknowledged_seconds or 0)} old", "See that enough of its processes run, and their log.",
-                )  # fmt: skip
+                    "group-behind",
+                    f"consumer {group.name} has {group.unacknowledged:,} events of {stream.stream} to do, the oldest "
+                    f"{format_duration(group.unacknowledged_seconds or 0)} old",
+                    "See that enough of its processes run, and their log.",
+                )
     dead = Counter[str]()
     for (_, consumer), count in (found.aside.dead or {}).items():
         dead[consumer] += count
@@ -175,6 +183,7 @@ def _of_consumers(found: Overview) -> Iterator[Finding]:
     for queue in found.queues or ():
         if queue.orphaned:
             yield warning(
-                "jobs-orphaned", f"{queue.orphaned:,} jobs of queue {queue.queue} are orphaned: their process is gone",
+                "jobs-orphaned",
+                f"{queue.orphaned:,} jobs of queue {queue.queue} are orphaned: their process is gone",
                 "Another worker takes them over by itself; see that one runs.",
-            )  # fmt: skip
+            )

@@ -37,13 +37,13 @@ EVENTS_PER_SECOND = 2000.0
 _STEP = 500
 #: Number of positions sorted at a time.
 _SORTED = 100_000
-_TRIES = 20
+_MAX_ATTEMPTS = 20
 #: Poll interval for a full stream, and lifetime of a cached stream length.
-_LOOK_SECONDS, _LENGTH_SECONDS = 0.5, 5.0
+_POLL_SECONDS, _LENGTH_SECONDS = 0.5, 5.0
 #: Hysteresis, as in the relay: resume this far below the memory limit, and at 90% of the length limit.
 _RESUME_BELOW = 0.05
 #: Error codes that are not retried.
-_LASTING = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR", "OtherOutbox", "TooLarge"})
+_PERMANENT_ERRORS = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR", "OtherOutbox", "TooLarge"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +110,9 @@ def replay(
         psycopg.Error: PostgreSQL is unavailable.
     """
     parameters = _filter(store, connection, selection)
-    publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
+    publisher = _ReplayPublisher(
+        store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop()
+    )
     return publisher.steps(lambda: publisher.pages(parameters), selection.after_position)
 
 
@@ -130,13 +132,15 @@ def replay_positions(
     Args:
         positions: Called again if the replay restarts.
     """
-    publisher = _Publisher(store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop())
+    publisher = _ReplayPublisher(
+        store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop()
+    )
 
     def pages() -> Iterator[list[Row]]:
         rest = iter(positions())
-        while some := sorted(islice(rest, _SORTED)):
-            for start in range(0, len(some), _STEP):
-                yield from publisher.pages(_filter(store, connection, Selection(), some[start : start + _STEP]))
+        while chunk := sorted(islice(rest, _SORTED)):
+            for start in range(0, len(chunk), _STEP):
+                yield from publisher.pages(_filter(store, connection, Selection(), chunk[start : start + _STEP]))
 
     return publisher.steps(pages, 0)
 
@@ -179,11 +183,11 @@ def _filter(
     return found | dict(zip(names, values, strict=True))
 
 
-class _Lost(Exception):
+class _EntriesLost(Exception):
     """Redis lost entries that this replay published."""
 
 
-class _Publisher:
+class _ReplayPublisher:
     """Publishes pages of rows and detects their loss with a step counter, since the relay does not restore them.
 
     On a per-consumer stream, the marker counts the steps of all replays, and the first part of its token changes when
@@ -232,10 +236,10 @@ class _Publisher:
                     if self._rate:  # no burst to compensate for time spent waiting
                         self._due = max(self._due, time.monotonic()) + len(rows) / self._rate
                     yield Step(events, int(rows[-1][POSITION]))
-                done = bool(self._patiently(self._check))
+                done = bool(self._with_retries(self._check))
                 if not done:
                     return
-            except _Lost as error:
+            except _EntriesLost as error:
                 _log.warning(
                     "%s has lost what was published again; it begins anew", error, extra={"action": "replay_lost"}
                 )
@@ -249,85 +253,90 @@ class _Publisher:
         for row in rows:
             topic = row[TOPIC]
             lanes = self._settings.lanes.get(topic, 1)
-            alone = self._consumer if not is_queue(topic) else None
-            stream = side_stream(topic, alone) if alone else stream_of(topic, row[KEY], lanes)
+            dedicated = self._consumer if not is_queue(topic) else None
+            stream = side_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
             streams.setdefault(stream, []).append(row)
-        for stream, some in streams.items():
-            if not self._patiently(lambda: self._has_room(stream) and self._append(stream, some)):  # noqa: B023  # called here
+        for stream, chunk in streams.items():
+            if not self._with_retries(lambda: self._wait_for_capacity(stream) and self._append(stream, chunk)):  # noqa: B023  # called here
                 return False
         return True
 
-    def _patiently(self, call: Callable[[], bool]) -> bool | None:
+    def _with_retries(self, call: Callable[[], bool]) -> bool | None:
         return retry_until_done(
-            call, worth_retrying=_worth_retrying, longest_pause_seconds=self._settings.backoff_max_seconds,
-            stopping=self._stopping, failed=lambda _: None, log=_log, who="replay",
-        )  # fmt: skip
+            call,
+            worth_retrying=_worth_retrying,
+            longest_pause_seconds=self._settings.backoff_max_seconds,
+            stopping=self._stopping,
+            failed=lambda _: None,
+            log=_log,
+            who="replay",
+        )
 
     # --- publishing ---
 
     def _append(self, stream: str, rows: list[Row]) -> bool:
         """Append one step, retrying on marker conflicts. Preserves the relay's marker and missing-entry count."""
         lanes, keep = self._settings.lanes.get(rows[0][TOPIC], 1), self._settings.retention_seconds
-        alone = self._is_side(stream)
-        for _ in range(_TRIES):
-            found, (began, steps) = self._look(stream)
-            ours = Marker(0, steps + 1, f"{began}-{self._name}")
-            marker = ours if alone else found or Marker(0, 0, self._name)
+        dedicated = self._is_replay_stream(stream)
+        for _ in range(_MAX_ATTEMPTS):
+            found, (counter_id, steps) = self._read_counter(stream)
+            ours = Marker(0, steps + 1, f"{counter_id}-{self._name}")
+            marker = ours if dedicated else found or Marker(0, 0, self._name)
             # Counting steps requires a marker, so create one first if no relay has published here.
-            runs = wire(rows, marker.label if marker.seq else None) if alone or found else []
+            runs = wire(rows, marker.label if marker.seq else None) if dedicated or found else []
             part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
-            (answer,) = self._transport.publish([part])
-            if isinstance(answer, TooLarge) and len(rows) > 1:
+            (reply,) = self._transport.publish([part])
+            if isinstance(reply, TooLarge) and len(rows) > 1:
                 middle = len(rows) // 2
                 return self._append(stream, rows[:middle]) and self._append(stream, rows[middle:])
-            if isinstance(answer, TransportError):
-                raise answer
-            if answer == marker and runs:
-                self._seen[stream] = began, steps + 1
-                length, looked = self._lengths[stream]
-                self._lengths[stream] = length + len(rows), looked
+            if isinstance(reply, TransportError):
+                raise reply
+            if reply == marker and runs:
+                self._seen[stream] = counter_id, steps + 1
+                length, read_at = self._lengths[stream]
+                self._lengths[stream] = length + len(rows), read_at
                 return True
         raise TransportError(f"stream {stream} is too busy to add to", "BUSY")
 
-    def _is_side(self, stream: str) -> bool:
+    def _is_replay_stream(self, stream: str) -> bool:
         return bool(self._consumer) and not is_queue(stream)
 
     def _check(self) -> bool:
         for stream in self._seen:
-            self._look(stream)
+            self._read_counter(stream)
         return True
 
-    def _look(self, stream: str) -> tuple[Marker | None, tuple[str | int | None, int]]:
+    def _read_counter(self, stream: str) -> tuple[Marker | None, tuple[str | int | None, int]]:
         """Return the stream's marker and step counter.
 
         Raises:
-            _Lost: The counter was reset or has decreased since this replay's last step.
+            _EntriesLost: The counter was reset or has decreased since this replay's last step.
         """
         found = own_markers(self._transport, self._outbox, self._transport.markers([stream]))[stream]
         if isinstance(found, TransportError):
             raise found
         count: tuple[str | int | None, int] = (None, 0)
-        alone = self._is_side(stream)
-        if found and alone:
+        dedicated = self._is_replay_stream(stream)
+        if found and dedicated:
             count = found.token.partition("-")[0], found.seq
         elif found:
             count = self._transport.info(stream).replayed or count
-        elif alone:
+        elif dedicated:
             count = _random(), 0
-        began, steps = self._seen.get(stream, (None, 0))  # the identity may be unknown after the first step
-        if began not in (None, count[0]) or count[1] < steps:
-            raise _Lost(f"stream {stream}")
+        counter_id, steps = self._seen.get(stream, (None, 0))  # the identity may be unknown after the first step
+        if counter_id not in (None, count[0]) or count[1] < steps:
+            raise _EntriesLost(f"stream {stream}")
         return found, count
 
     # --- back-pressure ---
 
-    def _has_room(self, stream: str) -> bool:
+    def _wait_for_capacity(self, stream: str) -> bool:
         """Wait until the stream has capacity, logging the wait. Return False if stopped first."""
         while reason := self._full(stream):
             if reason != self._waiting:
                 _log.warning("replay waits: %s", reason, extra={"action": "replay_waits", "stream": stream})
             self._waiting = reason
-            if self._stopping.wait(_LOOK_SECONDS):
+            if self._stopping.wait(_POLL_SECONDS):
                 return False
         if self._waiting:
             self._waiting = None
@@ -336,14 +345,14 @@ class _Publisher:
 
     def _full(self, stream: str) -> str | None:
         """Return the reason that the stream cannot accept entries, or None."""
-        share, most = self._transport.memory_share(), self._settings.max_memory_share
-        if share is not None and share > most - (_RESUME_BELOW if self._waiting else 0):
+        share, max_share = self._transport.memory_share(), self._settings.max_memory_share
+        if share is not None and share > max_share - (_RESUME_BELOW if self._waiting else 0):
             return "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory"
         limit = self._settings.max_stream_length
         if self._waiting:
             limit -= limit // 10
-        length, looked = self._lengths.get(stream, (limit + 1, 0.0))
-        if length > limit or time.monotonic() - looked > _LENGTH_SECONDS:
+        length, read_at = self._lengths.get(stream, (limit + 1, 0.0))
+        if length > limit or time.monotonic() - read_at > _LENGTH_SECONDS:
             length = self._transport.inspect(stream).length
             if length > limit:  # trim fully acknowledged entries, which do not count
                 length = self._transport.inspect(stream, groups=self._groups(stream), keep_seconds=0).length
@@ -353,7 +362,7 @@ class _Publisher:
         return None
 
     def _groups(self, stream: str) -> list[str]:
-        if self._consumer and self._is_side(stream):
+        if self._consumer and self._is_replay_stream(stream):
             return [self._consumer]
         return [group.name for group in self._store.groups(self._connection) if group.stream == stream]
 
@@ -363,4 +372,6 @@ def _random() -> str:
 
 
 def _worth_retrying(error: BaseException) -> bool:
-    return isinstance(error, TransportError) and not (isinstance(error, StreamUnusable) and error.code in _LASTING)
+    return isinstance(error, TransportError) and not (
+        isinstance(error, StreamUnusable) and error.code in _PERMANENT_ERRORS
+    )

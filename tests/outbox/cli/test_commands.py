@@ -61,11 +61,15 @@ AWAY = {"DATABASE_URL": "postgresql://app:hush-hush@127.0.0.1:1/app", "REDIS_URL
         ("outbox statsu", {}, 2, "'status'"),
         ("outbox status --jsno", {}, 2, "--json"),
     ],
-)  # fmt: skip
+)
 def test_the_ways_to_fail_say_what_to_do(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
-    line: str, environment: dict[str, str], code: int, says: str,
-) -> None:  # fmt: skip
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    line: str,
+    environment: dict[str, str],
+    code: int,
+    says: str,
+) -> None:
     assert run(monkeypatch, line, **environment) == code
     told = capsys.readouterr()
     assert says in told.err

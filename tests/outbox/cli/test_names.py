@@ -25,9 +25,13 @@ Run = Callable[..., tuple[int, str]]
 
 @pytest.fixture
 def run(
-    database_url: str, redis_url: str, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+    database_url: str,
+    redis_url: str,
+    prefix: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-) -> Iterator[Run]:  # fmt: skip
+) -> Iterator[Run]:
     """Runs a command in this process; gives its exit code and what it said."""
     (tmp_path / "myapp").mkdir()
     (tmp_path / "myapp" / "handlers.py").write_text(
@@ -93,9 +97,11 @@ def test_o_94_no_command_runs_what_a_name_carries(run: Run, database_url: str) -
 def test_o_94_nor_what_the_environment_carries(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     outbox, consumer = ["outbox status", "outbox top --json", "outbox acl"], ["consumer doctor myapp.handlers:wallet"]
     for variable, lines in (
-        ("OUTBOX_SCHEMA", outbox[:2]), ("CONSUMER_SCHEMA", [*outbox[:2], *consumer]),
-        ("OUTBOX_KEY_PREFIX", [*outbox, *consumer]), ("OUTBOX_LANES", [*outbox[:2], *consumer]),
-    ):  # fmt: skip
+        ("OUTBOX_SCHEMA", outbox[:2]),
+        ("CONSUMER_SCHEMA", [*outbox[:2], *consumer]),
+        ("OUTBOX_KEY_PREFIX", [*outbox, *consumer]),
+        ("OUTBOX_LANES", [*outbox[:2], *consumer]),
+    ):
         with monkeypatch.context() as environment:
             environment.setenv(variable, CARRIER)
             for line in lines:
@@ -107,10 +113,18 @@ def test_a_schema_whose_name_wants_quotes_works_everywhere(run: Run, database_ur
     for branch in ("outbox", "consumer"):
         schema.upgrade(database_url, branch, schema=ODD)  # type: ignore[arg-type]  # both are branches
     for line in (
-        "outbox status", "outbox queues", "outbox top --json", "outbox doctor --all", "outbox roles", "outbox replay --yes",
-        "consumer status wallet", "consumer waiting wallet", "consumer dead list wallet", "consumer roles",
+        "outbox status",
+        "outbox queues",
+        "outbox top --json",
+        "outbox doctor --all",
+        "outbox roles",
+        "outbox replay --yes",
+        "consumer status wallet",
+        "consumer waiting wallet",
+        "consumer dead list wallet",
+        "consumer roles",
         "consumer reconcile myapp.handlers:wallet",
-    ):  # fmt: skip
+    ):
         code, said = run(*line.split(), "--schema", ODD)
         assert code == 0 or "doctor" in line, (line, said)  # the tests' servers are not safe
         assert "doctor" not in line or "are at revision" in said

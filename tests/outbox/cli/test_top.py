@@ -83,9 +83,13 @@ def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: RelayHar
     fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
     before = termios.tcgetattr(its)
     process = subprocess.Popen(
-        [sys.executable, "-m", "outbox", "top"], cwd=ROOT, stdin=its, stdout=its, stderr=its,
+        [sys.executable, "-m", "outbox", "top"],
+        cwd=ROOT,
+        stdin=its,
+        stdout=its,
+        stderr=its,
         env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "TERM": "xterm"},
-    )  # fmt: skip
+    )
     bench.processes.append(process)
     seen = b""
 

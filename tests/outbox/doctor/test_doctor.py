@@ -20,15 +20,17 @@ import pytest
 import redis as redis_py
 
 from outbox import doctor
-from outbox.cli import _lines
+from outbox.cli.status_text import status_lines
 from outbox.doctor import Finding, Limits, examine, redis_rights
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 from outbox.errors import StaleRelay
+from outbox.extension import consumer_extension
 from outbox.operations import overview, status
 from outbox.operations.rates import problems
 from outbox.postgres import schema
+from outbox.postgres.roles import PUBLISHING, UPKEEP
 from outbox.settings import RelaySettings
-from outbox.store import BEGINNING, DatabaseFacts, Store, Window, reading
+from outbox.store import BEGINNING, DatabaseFacts, Store, Window, database_facts, reading
 from outbox.transport import Router, StreamTransport
 from outbox.transport.base import ServerFacts
 from outbox.transport.stream import _PROBES, _name_of
@@ -156,7 +158,7 @@ def test_nothing_is_changed(bench: RelayHarness) -> None:
 
     def state() -> Any:
         keys = sorted(bench.redis.scan_iter(match=f"{bench.prefix}*", count=1000))
-        rows = [bench.db.execute(f"TABLE public.{t}").fetchall() for t in doctor.PUBLISHING]
+        rows = [bench.db.execute(f"TABLE public.{t}").fetchall() for t in PUBLISHING]
         groups = [bench.redis.xinfo_groups(bench.key()), bench.redis.xinfo_consumers(bench.key(), GROUP)[0]["pending"]]
         return keys, [bench.redis.dump(key) for key in keys if key != bench.key().encode()], rows, groups
 
@@ -232,9 +234,9 @@ def test_a_role_without_rights(bench: RelayHarness) -> None:
     try:
         found = levels()["database-rights"]
         assert found.level == "error"
-        wanted = [f"{right} on {table}" for table, some in doctor.PUBLISHING.items() for right in some.split(", ")]
+        wanted = [f"{right} on {table}" for table, some in PUBLISHING.items() for right in some.split(", ")]
         assert sorted(found.what.removeprefix("this role lacks ").split(", ")) == sorted(wanted)
-        for table, rights in doctor.PUBLISHING.items():
+        for table, rights in PUBLISHING.items():
             bench.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
         found_all = levels()
         assert found_all["database-rights"].level == "ok"
@@ -245,7 +247,7 @@ def test_a_role_without_rights(bench: RelayHarness) -> None:
         relay = bench.relay(database_url=url)
         assert relay.run_once().published == 1, "these are all the rights that publishing takes"
         relay.close()
-        for table, rights in doctor.UPKEEP.items():
+        for table, rights in UPKEEP.items():
             bench.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
         with bench.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")
@@ -274,7 +276,7 @@ def test_a_role_that_may_not_look_into_the_consumers_schema(bench: RelayHarness)
     schema.upgrade(bench.database_url, "consumer", schema="theirs")
     bench.db.execute(f"CREATE ROLE {role} LOGIN")
     try:
-        for table, rights in doctor.PUBLISHING.items():
+        for table, rights in PUBLISHING.items():
             bench.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
         settings = bench.settings(database_url=url)
         for grant in ("SELECT", f"GRANT USAGE ON SCHEMA theirs TO {role}"):
@@ -285,8 +287,8 @@ def test_a_role_that_may_not_look_into_the_consumers_schema(bench: RelayHarness)
             assert status(settings, "theirs").batch == 0
             with bench.connect() as connection:
                 connection.execute(f"SET ROLE {role}")
-                assert Store().put_aside(connection, "theirs", "dead_letters") is None
-                assert Store().ledgers(connection, "theirs") is None
+                assert consumer_extension().count_dead_letters(connection, "theirs") is None
+                assert consumer_extension().subscriptions(connection, "theirs") is None
     finally:
         bench.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
@@ -371,16 +373,17 @@ def test_how_long_ledgers_must_remember(bench: RelayHarness) -> None:
 
 def database_facts_of(bench: RelayHarness) -> DatabaseFacts:
     with closing(doctor.connect(bench.settings(), "test")) as connection:
-        return doctor.database_facts(connection)
+        return database_facts(connection)
 
 
 def test_a_pooler_in_between_is_seen(bench: RelayHarness) -> None:
     assert not database_facts_of(bench).pooled
     stranger = SimpleNamespace(
-        execute=bench.db.execute, info=SimpleNamespace(backend_pid=bench.db.info.backend_pid + 1),
+        execute=bench.db.execute,
+        info=SimpleNamespace(backend_pid=bench.db.info.backend_pid + 1),
         transaction=bench.db.transaction,
-    )  # fmt: skip
-    facts = doctor.database_facts(stranger)  # type: ignore[arg-type]  # as through a pooler, which has ids of its own
+    )
+    facts = database_facts(stranger)  # type: ignore[arg-type]  # as through a pooler, which has ids of its own
     assert facts.pooled
     assert "through a pooler" in the(list(doctor.database(facts)), "database-pooler").what
 
@@ -447,7 +450,7 @@ def test_what_the_relay_would_wait_for_in_vain(
             ({"wait_aof": "local"}, "WAITAOF" if name == "redis7" else "appendonly is off"),
         ):
             found = seen(bench, "redis-wait", **options)
-            assert (found.level, told in found.what, doctor.dangerous(found)) == ("error", True, True)
+            assert (found.level, told in found.what, doctor.is_unsafe(found)) == ("error", True, True)
         raw(server).config_set("appendonly", "yes")
         assert seen(bench, "redis-wait", wait_aof="local").level == ("error" if name == "redis7" else "ok")
         replica = own_valkey(name, settings={"repl-diskless-sync-delay": "0", "replicaof": f"127.0.0.1 {server.port}"})
@@ -607,7 +610,7 @@ def test_who_forgot_the_relay_is_told_so(bench: RelayHarness) -> None:
     assert seen(bench, "relay-missing") == Finding(
         "relay-missing", "warning", "events wait to be published, and no relay is connected", "Start one: outbox relay"
     )
-    assert "NO RELAY IS CONNECTED, and 3 events wait for one" in "\n".join(_lines(status(bench.settings())))
+    assert "NO RELAY IS CONNECTED, and 3 events wait for one" in "\n".join(status_lines(status(bench.settings())))
     relay = bench.relay()
     drain(relay)
     bench.write()
@@ -640,7 +643,7 @@ def test_why_nothing_is_published_is_said_everywhere(bench: RelayHarness, empty_
         assert seen(other, "stream-unusable").do.endswith("run: outbox new-epoch"), "before its relay has begun"
         other.relay().run_once()
         assert "another outbox fills it" in seen(other, "stream-unusable").what
-        assert "another outbox fills it" in "\n".join(_lines(status(other.settings())))
+        assert "another outbox fills it" in "\n".join(status_lines(status(other.settings())))
         assert "another outbox fills it" in " ".join(found.what for found in problems(overview(other.settings())))
     bench.redis.hset(f"{bench.key()}:relay", "batch", "7:1:of-a-new-primary")
     with pytest.raises(StaleRelay) as refused:
@@ -648,5 +651,5 @@ def test_why_nothing_is_published_is_said_everywhere(bench: RelayHarness, empty_
     relay.close()
     found = seen(bench, "stale-relay")
     assert f"{found.what}. {found.do}" == str(refused.value)
-    assert str(refused.value) in "\n".join(_lines(status(bench.settings())))
+    assert str(refused.value) in "\n".join(status_lines(status(bench.settings())))
     assert problems(overview(bench.settings())) == [found]

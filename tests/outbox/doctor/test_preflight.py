@@ -58,10 +58,12 @@ def safe_bench(
 def started(bench: RelayHarness, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
     """A process with the bench's addresses, whose output goes to a file."""
     process = forkserver.Child(
-        [sys.executable, "-m", *command], cwd=ROOT,
+        [sys.executable, "-m", *command],
+        cwd=ROOT,
         env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url} | environment,
-        stdout=path.open("wb"), stderr=subprocess.STDOUT,
-    )  # fmt: skip
+        stdout=path.open("wb"),
+        stderr=subprocess.STDOUT,
+    )
     bench.processes.append(process)
     return process
 

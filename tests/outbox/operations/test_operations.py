@@ -15,7 +15,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox import operations
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError, TransportError
 from outbox.operations import StreamStatus, drop_group, opened, status
@@ -38,8 +37,10 @@ def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarne
 
 def command(bench: RelayHarness, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     addresses = {
-        "DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "OUTBOX_KEY_PREFIX": bench.prefix
-    } | environment  # fmt: skip
+        "DATABASE_URL": bench.database_url,
+        "REDIS_URL": bench.redis_url,
+        "OUTBOX_KEY_PREFIX": bench.prefix,
+    } | environment
     return forkserver.run(
         [sys.executable, "-m", "outbox", *arguments],
         cwd=ROOT,
@@ -225,7 +226,7 @@ def test_status_takes_as_long_as_there_are_streams(bench: RelayHarness, monkeypa
         return inspect(*arguments, **options)
 
     monkeypatch.setattr(StreamTransport, "inspect", slow)
-    monkeypatch.setattr(operations, "_DATABASE_SECONDS", 1.0)
+    monkeypatch.setattr("outbox.operations.stream_status.DATABASE_TIMEOUT_SECONDS", 1.0)
     assert [stream.unpublished for stream in status(bench.settings()).streams] == [0] * 5
 
 
@@ -388,9 +389,12 @@ def test_a_full_disk_is_one_line(bench: RelayHarness) -> None:
     with Path("/dev/full").open("w") as there:
         full = subprocess.run(
             [sys.executable, "-m", "outbox", "status"],
-            cwd=ROOT, env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url},
-            stdout=there, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            cwd=ROOT,
+            env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url},
+            stdout=there,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
     assert (full.returncode, full.stderr) == (1, "error: [Errno 28] No space left on device\n")
 
 

@@ -67,17 +67,25 @@ def addresses(bench: RelayHarness) -> dict[str, str]:
 def command(bench: RelayHarness, *arguments: str) -> subprocess.CompletedProcess[str]:
     return forkserver.run(
         [sys.executable, "-m", "outbox", "replay", *arguments],
-        cwd=ROOT, env=os.environ | addresses(bench), capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
-    )  # fmt: skip
+        cwd=ROOT,
+        env=os.environ | addresses(bench),
+        capture_output=True,
+        text=True,
+        check=False,
+        stdin=subprocess.DEVNULL,
+    )
 
 
 def started(bench: RelayHarness, *arguments: str, **environment: str) -> subprocess.Popen[str]:
     """A replay that goes on by itself; the bench ends it."""
     process = forkserver.Child(
         [sys.executable, "-m", "outbox", "replay", "--yes", *arguments],
-        cwd=ROOT, env=os.environ | addresses(bench) | environment, text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-    )  # fmt: skip
+        cwd=ROOT,
+        env=os.environ | addresses(bench) | environment,
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
     bench.processes.append(process)  # type: ignore[arg-type]
     return process
 
@@ -201,10 +209,14 @@ def test_events_are_selected(bench: RelayHarness) -> None:
     length = bench.length()
     yesterday = datetime.now(UTC) - timedelta(hours=12)
     for selected, wanted in (
-        ({"topic": TOPIC, "key": "A"}, first), ({"type": "limited"}, other), ({"since": yesterday}, other),
-        ({"until": yesterday, "topic": TOPIC}, first), ({"ids": (uuid.UUID(first[1]),)}, first[1:2]),
-        ({"after_position": 3, "topic": TOPIC}, other), ({"topic": "none"}, []),
-    ):  # fmt: skip
+        ({"topic": TOPIC, "key": "A"}, first),
+        ({"type": "limited"}, other),
+        ({"since": yesterday}, other),
+        ({"until": yesterday, "topic": TOPIC}, first),
+        ({"ids": (uuid.UUID(first[1]),)}, first[1:2]),
+        ({"after_position": 3, "topic": TOPIC}, other),
+        ({"topic": "none"}, []),
+    ):
         again(bench, **selected)
         assert bench.ids()[length:] == wanted, selected
         length = bench.length()
@@ -266,8 +278,10 @@ def test_batches_are_selected_whatever_their_windows(bench: RelayHarness) -> Non
     batches = [store.batch_up_to(bench.db, seq) for seq in range(1, newest.seq + 1)]
     assert len(batches) >= 9
     inside = [
-        {row[1] for topic in (TOPIC, "other") for row in store.read_again(bench.db, batch, topic)} for batch in batches if batch
-    ]  # fmt: skip
+        {row[1] for topic in (TOPIC, "other") for row in store.read_again(bench.db, batch, topic)}
+        for batch in batches
+        if batch
+    ]
     with opened(bench.settings()) as (_, connection, transport):
         for first, last in combinations_with_replacement(range(1, newest.seq + 1), 2):
             wanted = set().union(*inside[first - 1 : last])
@@ -333,9 +347,15 @@ class Running(threading.Thread):
         try:
             with opened(self.settings) as (store, connection, transport):
                 for step in replay(
-                    store, connection, transport, self.settings, Selection(),
-                    consumer=self.consumer, events_per_second=None, stopping=self.stopping,
-                ):  # fmt: skip
+                    store,
+                    connection,
+                    transport,
+                    self.settings,
+                    Selection(),
+                    consumer=self.consumer,
+                    events_per_second=None,
+                    stopping=self.stopping,
+                ):
                     self.steps.append(step)
         except BaseException as error:
             self.error = error
@@ -450,9 +470,12 @@ def test_killed_at_any_point_and_continued_leaves_nothing_out(bench: RelayHarnes
     after, kills = 0, 0
     while True:
         process = subprocess.Popen(
-            [sys.executable, "-c", KILLED, str(after)], cwd=ROOT, env=os.environ | addresses(bench), text=True,
+            [sys.executable, "-c", KILLED, str(after)],
+            cwd=ROOT,
+            env=os.environ | addresses(bench),
+            text=True,
             stdout=subprocess.PIPE,
-        )  # fmt: skip
+        )
         assert process.stdout
         for _ in range(random.randint(15, 35)):
             if line := process.stdout.readline():
@@ -543,9 +566,7 @@ def test_what_redis_forgets_of_the_last_steps_is_seen(
     settings = bench.settings(batch_bytes=1024)
     old: list[tuple[str, bytes]] = []
     with opened(settings) as (store, connection, transport):
-        steps = replay(
-            store, connection, transport, settings, Selection(), consumer=consumer, events_per_second=None
-        )  # fmt: skip
+        steps = replay(store, connection, transport, settings, Selection(), consumer=consumer, events_per_second=None)
         for number, _ in enumerate(steps):
             if number == 3:
                 old = [(name, bench.redis.dump(name)) for name in (key, f"{key}:relay")]
@@ -603,10 +624,15 @@ def test_the_command_says_first_and_does_it_when_told(bench: RelayHarness) -> No
     bench.db.execute("UPDATE public.outbox SET created_at = '2026-01-31T12:00:00Z'")
     when = "recorded from 2026-01-31T12:00:00+00:00 to 2026-01-31T12:00:00+00:00"
     said = command(bench)
-    assert (said.returncode, re.sub(r"2026-01-31T\S+", "2026-01-31T12:00:00+00:00", said.stdout).splitlines()) == (0, [
-        "7 events are published again, for every consumer", f"  {TOPIC}: 5, {when}", f"  other: 2, {when}",
-        "add --yes to have it done",
-    ])  # fmt: skip
+    assert (said.returncode, re.sub(r"2026-01-31T\S+", "2026-01-31T12:00:00+00:00", said.stdout).splitlines()) == (
+        0,
+        [
+            "7 events are published again, for every consumer",
+            f"  {TOPIC}: 5, {when}",
+            f"  other: 2, {when}",
+            "add --yes to have it done",
+        ],
+    )
     assert bench.length() == 5
     done = command(bench, "--topic", TOPIC, "--batch", "1", "--after", "2", "--group", "wallet", "--yes")
     assert done.returncode == 0, done.stderr
@@ -615,10 +641,11 @@ def test_the_command_says_first_and_does_it_when_told(bench: RelayHarness) -> No
     assert done.stderr == "no consumer wallet has been seen yet: it gets them when it runs, if that is its name\n"
     assert bench.ids(side_stream(TOPIC, "wallet")) == ids[2:]
     for option, value, rule in (
-        ("--since", "yesterday", "--since: is not a time like"), ("--batch", "1-2-3", "--batch: is not a batch number"),
+        ("--since", "yesterday", "--since: is not a time like"),
+        ("--batch", "1-2-3", "--batch: is not a batch number"),
         *(("--group", name, "consumer name: must match") for name in ("", 'x"; DROP', "a:b", "{a}")),
         ("--batch", "1-99", "batches: must be the first and the last of a range that is there; there are batches 1 to"),
-    ):  # fmt: skip
+    ):
         wrong = command(bench, option, value)
         assert (wrong.returncode, f"error: {rule}" in wrong.stderr) == (2 if rule.startswith("--") else 1, True), (
             wrong.stderr
@@ -647,8 +674,12 @@ def test_at_a_terminal_it_asks_and_shows_a_bar(bench: RelayHarness, answer: str)
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "outbox", "replay", "--id", bench.ids()[0]],
-        cwd=ROOT, env=os.environ | addresses(bench), stdin=theirs, stdout=theirs, stderr=theirs,
-    )  # fmt: skip
+        cwd=ROOT,
+        env=os.environ | addresses(bench),
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+    )
     bench.processes.append(process)
     os.close(theirs)
     os.write(ours, f"{answer}\n".encode())

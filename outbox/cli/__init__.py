@@ -1,0 +1,17 @@
+"""The ``outbox`` command. URLs come only from the environment, to keep passwords out of process listings.
+
+- `options`: options and settings shared by the ``outbox`` commands.
+- `status_text`: text output of ``status`` and ``queues``.
+- `setup`: the commands ``dev``, ``migrate``, ``roles`` and ``acl``.
+- `services`: the commands ``relay`` and ``dashboard``.
+- `monitoring`: the commands ``status``, ``top``, ``queues`` and ``doctor``.
+- `trace`: the ``trace`` command.
+- `recovery`: the commands ``replay``, ``drop-group`` and ``new-epoch``.
+- `application`: the command groups and the entry point.
+- `commands`, `completion`: code shared with the ``consumer`` command.
+- `top_screen`: the display of ``top``.
+"""
+
+from outbox.cli.application import app, main
+
+__all__ = ["app", "main"]

@@ -1,0 +1,36 @@
+"""Options and settings shared by the ``outbox`` commands."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any
+
+import typer
+
+from outbox.cli.commands import (
+    warn_of_unknown_variables,
+)
+from outbox.settings import (
+    RelaySettings,
+    check_schema,
+)
+from outbox.telemetry.logs import LogFormat
+
+Schema = Annotated[
+    str | None, typer.Option("--schema", help="Schema of the outbox tables; default: OUTBOX_SCHEMA, else public.")
+]
+RelayLogFormat = Annotated[
+    LogFormat,
+    typer.Option("--log-format", envvar="OUTBOX_LOG_FORMAT", help="Log format: text, or one JSON object per line."),
+]
+
+
+def consumer_schema_name() -> str:
+    """Return the schema of the consumer tables, used if they share this database."""
+    return check_schema(os.environ.get("CONSUMER_SCHEMA") or "public")
+
+
+def relay_settings(schema: str | None, strict: bool = False) -> RelaySettings:
+    warn_of_unknown_variables(RelaySettings)
+    overrides: dict[str, Any] = ({"schema_name": schema} if schema else {}) | ({"strict": True} if strict else {})
+    return RelaySettings(**overrides)

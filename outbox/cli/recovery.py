@@ -1,0 +1,207 @@
+"""The commands ``replay``, ``drop-group`` and ``new-epoch``."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import uuid
+from dataclasses import replace
+from datetime import datetime
+from typing import Annotated
+
+import typer
+
+from outbox import operations
+from outbox.cli import completion
+from outbox.cli.commands import (
+    Json,
+    Rate,
+    WrongCommandLine,
+    confirmed,
+    refuse_to_ask,
+    shown_steps,
+    still_at_it,
+    stop_on_signals,
+)
+from outbox.cli.options import Schema, relay_settings
+from outbox.envelope import is_queue
+from outbox.operations import replay as replays
+from outbox.retry import Stop
+from outbox.transport.base import side_stream, streams_of
+
+
+def drop_group(
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME", help="The consumer group, as listed by `outbox status`.", autocompletion=completion.groups
+        ),
+    ],
+    schema: Schema = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Drop the group even if it was active in the last minute.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Drop a decommissioned consumer group. It stops holding back retention and loses its unacknowledged events.
+
+    Example: outbox drop-group reports
+    """
+    refuse_to_ask(as_json and not yes)
+    if not (yes or confirmed(f"Forget group {name} and everything that it has not acknowledged?")):
+        raise typer.Abort
+    streams = operations.drop_group(relay_settings(schema), name, force=force)
+    message = "\n".join(f"group {name} of stream {stream} is forgotten" for stream in streams)
+    typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
+
+
+def new_epoch(
+    schema: Schema = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Make this database the active publisher.
+
+    Use this when the relay reports that another database is publishing, after a restore that PostgreSQL cannot detect,
+    such as a disk snapshot. The other database's relays stop publishing. Do not use it after promoting a standby.
+
+    Example: outbox new-epoch
+    """
+    refuse_to_ask(as_json and not yes)
+    if not (yes or confirmed("Publish from this database from now on, and from no other?")):
+        raise typer.Abort
+    epoch = operations.new_epoch(relay_settings(schema))
+    typer.echo(json.dumps({"epoch": epoch}) if as_json else f"epoch {epoch} begins")
+
+
+def replay(
+    context: typer.Context,
+    topic: Annotated[
+        str | None, typer.Option(help="Only events of this topic.", autocompletion=completion.topics)
+    ] = None,
+    key: Annotated[str | None, typer.Option(help="Only events of this key.")] = None,
+    type: Annotated[str | None, typer.Option(help="Only events of this type.")] = None,
+    id: Annotated[list[uuid.UUID] | None, typer.Option(help="Only these event ids (may be repeated).")] = None,
+    since: Annotated[str | None, typer.Option(help="Recorded at or after, e.g. 2026-01-31T12:00:00+03:00.")] = None,
+    until: Annotated[str | None, typer.Option(help="Recorded before this time.")] = None,
+    batch: Annotated[str | None, typer.Option(help="Only this sealed batch, or a range such as 1200-1250.")] = None,
+    after: Annotated[int, typer.Option(help="Resume after this position, as printed by an earlier replay.")] = 0,
+    group: Annotated[
+        str | None,
+        typer.Option(help="Only for this consumer; default: all consumers.", autocompletion=completion.groups),
+    ] = None,
+    rate: Rate = replays.EVENTS_PER_SECOND,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    as_json: Json = False,
+    schema: Schema = None,
+) -> None:
+    """Republish outbox events with their original IDs. Consumers skip those they have already processed.
+
+    Prints the selection and prompts for confirmation. Waits while Redis is unavailable or full, or a stream has more
+    than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries. If interrupted, prints the command to resume.
+
+    Example: backfill a new consumer: outbox replay --topic payments --group reports
+
+    Example: events since noon, for all consumers: outbox replay --since 2026-01-31T12:00:00+03:00
+    """
+    refuse_to_ask(as_json and not yes)
+    settings = relay_settings(schema)
+    if group is not None:
+        replays.check_consumer(group)
+    selection = replays.Selection(
+        topic=topic,
+        key=key,
+        type=type,
+        ids=tuple(id) if id else None,
+        since=_parse_time("--since", since),
+        until=_parse_time("--until", until),
+        batches=_parse_range("--batch", batch),
+        after_position=after,
+    )
+    with operations.opened(settings) as (store, connection, transport):
+        with still_at_it("reading the outbox"):
+            chosen = replays.survey(store, connection, selection)
+        total = sum(found.events for found in chosen)
+        recipients = f"consumer {group} alone" if group else "every consumer"
+        typer.echo(f"{total:,} events are published again, for {recipients}", err=as_json)
+        for found in chosen:
+            streams = (
+                [side_stream(found.topic, group)]
+                if group and not is_queue(found.topic)
+                else streams_of(found.topic, settings.lanes.get(found.topic, 1))
+            )
+            shown = streams[0] if len(streams) == 1 else f"{streams[0]} to {streams[-1]}"
+            typer.echo(
+                f"  {shown}: {found.events:,}, recorded from {found.oldest.isoformat()} to {found.newest.isoformat()}",
+                err=as_json,
+            )
+        if group and all(known.name != group for known in store.groups(connection)):
+            typer.echo(
+                f"no consumer {group} has been seen yet: it gets them when it runs, if that is its name", err=True
+            )
+        if not total or not (yes or confirmed("Publish them?")):
+            if as_json:
+                typer.echo(json.dumps({"selected": total, "published": 0, "position": after}))
+            return
+        # Exclude newer events: they were not confirmed, and busy producers would keep the replay from finishing.
+        selection = replace(selection, up_to_position=max(found.last for found in chosen))
+        stopping, last = Stop(), replays.Step(0, after)
+        stop_on_signals(stopping.set)
+        steps = replays.replay(
+            store, connection, transport, settings, selection, consumer=group, events_per_second=rate, stopping=stopping
+        )
+        done = False
+        try:
+            for step in shown_steps(
+                steps,
+                "replay",
+                total,
+                lambda step: step.events,
+                lambda step: f" events, up to position {step.position}",
+            ):
+                last = step
+            done = not stopping.is_set()
+        finally:
+            if not done:
+                typer.echo(
+                    f"stopped after {last.events:,} events; go on with: {_resume_command(context, last.position)}",
+                    err=True,
+                )
+        if as_json:
+            typer.echo(json.dumps({"selected": total, "published": last.events, "position": last.position}))
+        if not done:
+            raise typer.Exit(1)
+        if not as_json:
+            typer.echo(f"{last.events:,} events published again")
+
+
+def _resume_command(context: typer.Context, position: int) -> str:
+    """Return the command line that resumes this replay after `position`."""
+    words = ["outbox", "replay"]
+    for name, value in context.params.items():
+        if name == "as_json":
+            words += ["--json"] * value
+        elif name not in ("yes", "after") and value is not None:
+            for one in value if isinstance(value, list | tuple) else [value]:
+                words += [f"--{name}", str(one)]
+    return shlex.join([*words, "--after", str(position), "--yes"])
+
+
+def _parse_range(option: str, text: str | None) -> tuple[int, int] | None:
+    if text is None:
+        return None
+    found = re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", text, re.ASCII)
+    if not found:
+        raise WrongCommandLine(f"{option}: is not a batch number, or a range like 1200-1250")
+    return int(found[1]), int(found[2] or found[1])
+
+
+def _parse_time(option: str, text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        raise WrongCommandLine(f"{option}: is not a time like 2026-01-31T12:00:00+03:00") from None

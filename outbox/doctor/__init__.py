@@ -1,0 +1,59 @@
+"""Diagnostic checks of the servers and their configuration, with remedies.
+
+`examine` is read-only and reports an unavailable server as a finding instead of raising. Finding codes are stable and
+documented in docs/reference/doctor.md. The server checks are shared with the consumer.
+
+- `findings`: findings, their severity and the warning thresholds.
+- `examination`: connections for the checks, and the collector of their findings.
+- `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
+- `redis_checks`: checks of Redis settings, persistence, replication and ACL permissions.
+- `clock_checks`: the check for clock skew.
+- `outbox_checks`: checks of the outbox tables, retention, consumer groups and publishing.
+- `relay`: the sequence of checks for a relay.
+- `preflight`: running the checks at startup.
+"""
+
+from outbox.doctor.clock_checks import clocks
+from outbox.doctor.examination import Examination, connect, transport
+from outbox.doctor.findings import (
+    TRANSACTION_SECONDS,
+    Finding,
+    Limits,
+    error,
+    is_outage,
+    is_unsafe,
+    ok,
+    split_remedy,
+    warning,
+)
+from outbox.doctor.postgres_checks import database, partition_rights, partitions, tables, transactions, upkeep_rights
+from outbox.doctor.redis_checks import every_redis, facts_of, redis, redis_rights, stream_unusable
+from outbox.doctor.relay import examine
+
+__all__ = [
+    "TRANSACTION_SECONDS",
+    "Examination",
+    "Finding",
+    "Limits",
+    "clocks",
+    "connect",
+    "database",
+    "error",
+    "every_redis",
+    "examine",
+    "facts_of",
+    "is_outage",
+    "is_unsafe",
+    "ok",
+    "partition_rights",
+    "partitions",
+    "redis",
+    "redis_rights",
+    "split_remedy",
+    "stream_unusable",
+    "tables",
+    "transactions",
+    "transport",
+    "upkeep_rights",
+    "warning",
+]

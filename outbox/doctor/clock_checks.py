@@ -1,0 +1,32 @@
+"""The check for clock skew."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from outbox.doctor.findings import Finding, Limits, ok, warning
+from outbox.store import (
+    DatabaseFacts,
+)
+from outbox.text.formatting import format_duration
+from outbox.transport.base import ServerFacts
+
+
+def clocks(database: DatabaseFacts | None, servers: Sequence[ServerFacts], limits: Limits) -> Iterator[Finding]:
+    """Check clock skew between this machine and the reachable servers, using a cluster's worst node."""
+    known = {
+        "this machine": 0.0,
+        "PostgreSQL": database.ahead_seconds if database else None,
+        "Redis": max((each.ahead_seconds for each in servers if each.ahead_seconds is not None), key=abs, default=None),
+    }
+    ahead = {name: seconds for name, seconds in known.items() if seconds is not None}
+    first, last = min(ahead, key=ahead.__getitem__), max(ahead, key=ahead.__getitem__)
+    apart = ahead[last] - ahead[first]
+    if apart > limits.clock_seconds:
+        yield warning(
+            "clocks",
+            f"the clock of {last} is {format_duration(apart)} ahead of that of {first}",
+            "Let all machines keep time by NTP. Events are not lost by it, but ages and margins are wrong.",
+        )
+    elif len(ahead) > 1:
+        yield ok("clocks", f"the clocks of {', '.join(ahead)} are {apart:.1f} s apart")

@@ -1,0 +1,105 @@
+"""Connections for the checks, and the collector of their findings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from dataclasses import replace
+from typing import Final, TypeVar
+
+import psycopg
+
+from outbox.doctor.findings import Finding, error
+from outbox.errors import TransportError
+from outbox.postgres import schema as schemas
+from outbox.settings import Settings
+from outbox.store import (
+    Connection,
+    DatabaseFacts,
+    database_facts,
+    keeps_session,
+)
+from outbox.text.formatting import one_line
+from outbox.transport.router import Router
+
+T = TypeVar("T")
+
+#: Timeout for each PostgreSQL check.
+_CHECK_TIMEOUT_SECONDS: Final = 30.0
+#: Timeout for obtaining a second session from a pooler.
+_POOLER_SECONDS: Final = 2.0
+
+
+class Examination:
+    """Collects findings, including server failures.
+
+    Attributes:
+        connection: The PostgreSQL connection, if any. Each check on it times out after `_CHECK_TIMEOUT_SECONDS`.
+    """
+
+    def __init__(self) -> None:
+        self.findings: list[Finding] = []
+        self.connection: Connection | None = None
+
+    def ask(self, query: Callable[[], T]) -> T | None:
+        """Return the result of `query`. On a server error, record a finding and return None."""
+        connection = self.connection
+        try:
+            if connection is None or connection.closed:
+                return query()
+            with schemas.answering(connection, _CHECK_TIMEOUT_SECONDS):
+                return query()
+        except TransportError as failure:
+            self._record_outage(
+                error(
+                    "redis-unavailable",
+                    f"Redis does not do what is asked: {one_line(failure)}",
+                    "See that the server runs and that REDIS_URL (host, port, user, password) is right.",
+                )
+            )
+        except psycopg.Error as failure:
+            self._record_outage(
+                error(
+                    "database-unavailable",
+                    f"PostgreSQL does not do what is asked: {one_line(failure)}",
+                    "See that the server runs and that DATABASE_URL (host, port, user, password, name) is right.",
+                )
+            )
+        return None
+
+    def facts(self, connection: Connection, settings: Settings) -> DatabaseFacts | None:
+        """Query the PostgreSQL server's properties, and use this connection for later checks."""
+        self.connection = connection
+        facts = self.ask(lambda: database_facts(connection))
+        if facts is None or not facts.pooled or not facts.transactions:
+            return facts
+        try:
+            with closing(connect(settings, "doctor")) as other, schemas.answering(other, _POOLER_SECONDS):
+                return replace(facts, keeps_session=keeps_session(connection, other))
+        except psycopg.Error:  # the pooler has no second session available
+            return facts
+
+    def _record_outage(self, finding: Finding) -> None:
+        """Record an outage, at most once per server."""
+        if all(before.code != finding.code for before in self.findings):
+            self.findings.append(finding)
+
+    def add(self, findings: Iterable[Finding]) -> bool:
+        """Add findings. Return True if none is an error, so that dependent checks can run."""
+        before = len(self.findings)
+        self.ask(lambda: self.findings.extend(findings))
+        return all(finding.level != "error" for finding in self.findings[before:])
+
+
+def connect(settings: Settings, application: str) -> Connection:
+    """Open a PostgreSQL connection for the checks."""
+    return schemas.connect(settings.database_url.get_secret_value(), application, autocommit=True)
+
+
+def transport(settings: Settings) -> Router:
+    """Create a transport for the checks."""
+    return Router.from_url(
+        settings.redis_url.get_secret_value(),
+        prefix=settings.key_prefix,
+        timeout_seconds=settings.redis_timeout_seconds,
+    )

@@ -1,0 +1,68 @@
+"""The sequence of checks for a relay."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from outbox.doctor.clock_checks import clocks
+from outbox.doctor.examination import Examination, connect, transport
+from outbox.doctor.findings import Finding, Limits
+from outbox.doctor.outbox_checks import OutboxFacts, check_groups, check_outbox, check_publishing, check_retention
+from outbox.doctor.postgres_checks import database, tables, transactions
+from outbox.doctor.redis_checks import check_wait_settings, every_redis, facts_of, redis_rights
+from outbox.postgres.roles import PUBLISHING
+from outbox.settings import RelaySettings
+from outbox.store import (
+    Connection,
+    Store,
+)
+from outbox.transport.base import topic_of
+
+
+def examine(settings: RelaySettings, limits: Limits | None = None, consumer_schema: str = "public") -> list[Finding]:
+    """Check the relay's requirements. Read-only; an unavailable server is reported as a finding.
+
+    Args:
+        consumer_schema: Schema of the consumer tables, if they share this database.
+    """
+    examination, limits = Examination(), limits or Limits()
+    known = OutboxFacts()
+    connection = examination.ask(lambda: connect(settings, "outbox doctor"))
+    if connection is not None:
+        with closing(connection):
+            _check_database(examination, connection, settings, limits, known, consumer_schema)
+    with closing(transport(settings)) as router:
+        servers = facts_of(examination, router)
+        if servers:
+            examination.add(every_redis(servers, limits, settings.max_memory_share))
+            examination.add(check_wait_settings(servers, settings))
+            examination.add(redis_rights(router, known.streams, "relay"))
+            examination.add(check_groups(router, known.progress, limits))
+            if known.published is not None:
+                examination.add(check_publishing(router, known.published, known.progress, settings))
+    examination.add(clocks(known.facts, servers, limits))
+    return examination.findings
+
+
+def _check_database(
+    examination: Examination,
+    connection: Connection,
+    settings: RelaySettings,
+    limits: Limits,
+    known: OutboxFacts,
+    consumer_schema: str,
+) -> None:
+    store = Store(settings.schema_name)
+    known.facts = examination.facts(connection, settings)
+    if known.facts is None:
+        return
+    examination.add(database(known.facts))
+    if not known.facts.transactions:
+        return
+    examination.add(transactions(connection, known.facts, limits))
+    if not examination.add(tables(connection, "outbox", settings.schema_name, PUBLISHING)):
+        return
+    examination.add(check_outbox(connection, store, settings, known))
+    examination.add(
+        check_retention(connection, store, settings, {topic_of(stream) for stream in known.streams}, consumer_schema)
+    )

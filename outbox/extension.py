@@ -1,0 +1,111 @@
+"""The extension point through which outbox commands read the consumer tables and start the dashboard.
+
+`outbox` never imports `consumer` by name. The entry point ``consumer`` in the group ``outbox.extensions`` provides it.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.metadata
+import threading
+import uuid
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Protocol
+
+from psycopg import Connection
+
+from outbox.errors import SettingsError
+from outbox.settings import DashboardSettings
+
+_loading = threading.Lock()
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerRow:
+    """An event's outcome in a consumer's ledger: ``applied``, ``waiting``, ``dead``, …"""
+
+    consumer: str
+    outcome: str
+    processed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class FailureRecord:
+    """A dead letter, or an event that is parked or scheduled for retry.
+
+    Attributes:
+        number: The row ID used by `consumer dead` and `consumer waiting`.
+        stream: The source stream.
+        last_failed_at: For a dead letter, the time it was dead-lettered.
+        next_attempt_at: None for a dead letter.
+    """
+
+    consumer: str
+    number: int
+    stream: str
+    reason: str
+    attempts: int
+    error_class: str | None
+    error: str | None
+    first_failed_at: datetime
+    last_failed_at: datetime
+    next_attempt_at: datetime | None
+
+
+class ConsumerExtension(Protocol):
+    """Read-only access to the consumer tables. None means that a table is missing from `schema` or unreadable."""
+
+    def ledger_rows(
+        self, connection: Connection[Any], schema: str, event_id: uuid.UUID, consumers: Iterable[str]
+    ) -> list[LedgerRow] | None:
+        """Return an event's ledger rows for `consumers` and all registered consumers, with one index probe each."""
+
+    def dead_letters(self, connection: Connection[Any], schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
+        """Return an event's dead letters, using an index."""
+
+    def waiting_events(
+        self, connection: Connection[Any], schema: str, event_id: uuid.UUID
+    ) -> list[FailureRecord] | None:
+        """Return an event's retrying and parked rows. Scans all currently waiting events."""
+
+    def count_dead_letters(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
+        """Count dead letters by stream and consumer. Scans the table."""
+
+    def count_waiting_events(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
+        """Count retrying and parked events by stream and consumer. Scans the table."""
+
+    def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
+        """Return (consumer, topic, ledger retention in seconds) for every subscription."""
+
+    def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
+        """Return the size in bytes of each existing consumer table, including indexes and partitions."""
+
+    def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
+        """Return the function that serves the dashboard, given its settings and the consumer schema.
+
+        Raises:
+            SettingsError: The `dashboard` extra is not installed.
+        """
+
+
+def consumer_extension() -> ConsumerExtension:
+    """Return the extension, importing it on first use. Only one thread imports it.
+
+    Raises:
+        SettingsError: The entry point is not installed.
+    """
+    with _loading:
+        return _load()
+
+
+@functools.cache
+def _load() -> ConsumerExtension:
+    for entry_point in importlib.metadata.entry_points(group="outbox.extensions", name="consumer"):
+        extension: ConsumerExtension = entry_point.load()
+        return extension
+    raise SettingsError(
+        "the entry point 'consumer' in the group 'outbox.extensions' is missing; "
+        "reinstall the package: pip install /path/to/outbox-consumer"
+    )

@@ -1,0 +1,45 @@
+"""Operations for administrators and monitoring.
+
+- `models`: result types. Their field names are the keys of the JSON output.
+- `connections`: connections and timeouts for one operation.
+- `stream_status`: the status of streams, consumer groups and replay streams.
+- `queue_status`: the status of job queues.
+- `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
+- `admin`: dropping a consumer group and starting a new epoch.
+- `rates`: event rates and current problems.
+- `trace`, `trace_report`: locating one event, and describing its progress.
+- `replay`: republishing retained events.
+"""
+
+from outbox.operations.admin import drop_group, new_epoch
+from outbox.operations.connections import opened
+from outbox.operations.models import (
+    FailureCounts,
+    GroupStatus,
+    Overview,
+    QueueStatus,
+    SideStreamStatus,
+    Status,
+    StreamStatus,
+)
+from outbox.operations.monitoring import aside, overview, redis_memory
+from outbox.operations.queue_status import queues
+from outbox.operations.stream_status import status
+
+__all__ = [
+    "FailureCounts",
+    "GroupStatus",
+    "Overview",
+    "QueueStatus",
+    "SideStreamStatus",
+    "Status",
+    "StreamStatus",
+    "aside",
+    "drop_group",
+    "new_epoch",
+    "opened",
+    "overview",
+    "queues",
+    "redis_memory",
+    "status",
+]

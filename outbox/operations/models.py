@@ -1,0 +1,194 @@
+"""Result types. Their field names are the keys of the JSON output."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from outbox.transport.base import QueueState
+
+
+@dataclass(frozen=True, slots=True)
+class GroupStatus:
+    """A consumer group's progress in a stream.
+
+    Attributes:
+        unacknowledged: Events in batches after `acked_batch`, published or not. Never an undercount, even after data
+            loss in Redis.
+        unacknowledged_seconds: Time since the oldest of them was sealed, if its batch is known.
+        undelivered: Unread events, or None if unknown. Counted from sealed batches, because the server's ``lag`` is
+            null or wrong after trims and deletions.
+        pending: Events delivered but not acknowledged.
+        oldest_pending_seconds: Age of the oldest pending entry. None if there is none, and for queues.
+        acked_batch: The batch up to which all events are acknowledged, as last persisted by a relay.
+        still_seconds: Time since `acked_batch` advanced.
+        idle_seconds: Time since a member last polled. None if the group has no members.
+        there: Whether the group exists in Redis. None if Redis was not queried.
+        dead: Dead letters. None if the consumer tables are in another database or schema.
+        waiting: Events waiting for a retry, a handler or an earlier version. None as for `dead`.
+        orphaned: A queue's pending jobs with an expired or lost claim; see `QueueStatus`. None if the group is not in
+            Redis.
+    """
+
+    name: str
+    unacknowledged: int
+    unacknowledged_seconds: float | None
+    undelivered: int | None
+    pending: int
+    oldest_pending_seconds: float | None
+    acked_batch: int
+    still_seconds: float | None
+    idle_seconds: float | None
+    there: bool | None
+    dead: int | None
+    waiting: int | None
+    orphaned: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class StreamStatus:
+    """The status of a stream and its groups.
+
+    Attributes:
+        batch: The stream's newest sealed batch.
+        published_batch: The newest batch in Redis. None if the stream was lost or never published.
+        unpublished: Sealed events not in Redis. None if Redis is unavailable.
+        unpublished_seconds: Time since the oldest of them was sealed, if its batch is known.
+        entries: Stream length.
+        missing: Entries removed outside the relay.
+        paused: The pause reason last persisted by the relay: ``memory`` or ``length``.
+        paused_seconds: Time since the pause began.
+        error: The reason the stream is unusable or was not inspected.
+    """
+
+    stream: str
+    batch: int
+    published_batch: int | None
+    unpublished: int | None
+    unpublished_seconds: float | None
+    entries: int
+    missing: int
+    paused: str | None
+    paused_seconds: float | None
+    error: str | None
+    groups: list[GroupStatus]
+
+
+@dataclass(frozen=True, slots=True)
+class SideStreamStatus:
+    """The status of a per-consumer replay stream, which the consumer trims itself.
+
+    Attributes:
+        entries: Stream length, including entries acknowledged in the last minute. None if Redis is unavailable.
+        undelivered: Unread entries, counted up to 10,000. None if unknown.
+        pending: Entries delivered but not acknowledged.
+        oldest_pending_seconds: Age of the oldest pending entry.
+        dead, waiting: See `GroupStatus`.
+    """
+
+    stream: str
+    group: str
+    entries: int | None
+    undelivered: int | None
+    pending: int
+    oldest_pending_seconds: float | None
+    dead: int | None
+    waiting: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The status of the outbox and its streams.
+
+    Attributes:
+        relays: Connected relays. None behind a pooler.
+        memory_share: Fraction of Redis memory in use, 0 to 1. None if there is no limit or Redis is unavailable.
+        redis_error: The error from a failed Redis request. If set, only values from PostgreSQL are reliable.
+        unsealed: Count and maximum age of committed but unsealed events, by topic. Counted up to a million.
+        side_streams: Replay streams with entries, dead letters or waiting events.
+        stale: The `StaleRelay` message if this database cannot publish, otherwise None.
+        moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
+    """
+
+    relays: int | None
+    epoch: int
+    batch: int
+    memory_share: float | None
+    redis_error: str | None
+    unsealed: dict[str, tuple[int, float]]
+    streams: list[StreamStatus]
+    side_streams: list[SideStreamStatus]
+    stale: str | None = None
+    moved: bool = False
+
+    @property
+    def unpublished(self) -> int:
+        """The number of committed events known to be unpublished."""
+        return sum(count for count, _ in self.unsealed.values()) + sum(each.unpublished or 0 for each in self.streams)
+
+
+@dataclass(frozen=True, slots=True)
+class FailureCounts:
+    """Counts of dead letters and waiting events in a database.
+
+    Attributes:
+        readers: Registered (consumer, topic) pairs.
+        dead, waiting: Counts by stream and consumer. None if the consumer tables are missing or inaccessible.
+    """
+
+    readers: list[tuple[str, str]]
+    dead: Mapping[tuple[str, str], int] | None
+    waiting: Mapping[tuple[str, str], int] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """A snapshot for periodic monitoring.
+
+    Attributes:
+        status: The status, without replay streams.
+        queues: Queue states, or None if Redis is unavailable.
+        table_bytes: Table sizes, including indexes and partitions.
+        oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
+        sealed: Events per stream sealed after the batches given in `since`.
+    """
+
+    status: Status
+    queues: list[QueueState] | None
+    aside: FailureCounts
+    table_bytes: Mapping[str, int]
+    oldest_transaction_seconds: float
+    sealed: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStatus:
+    """The status of a queue.
+
+    Attributes:
+        consumer: The owning consumer, or None until a worker opens the queue.
+        whole: Whether the queue is intact in Redis. If not, the relay republishes unfinished jobs (see `status`).
+        ready: Jobs ready to run, by priority.
+        oldest_ready_seconds: Wait time of the oldest ready job, if any.
+        delayed: Jobs that are not yet due.
+        next_due: Due time of the earliest delayed job.
+        running: Claimed jobs.
+        orphaned: Running jobs with an expired or lost claim, which another worker will reclaim.
+        waiting: Failed jobs awaiting a retry. None if the consumer tables are in another database or schema.
+        dead: Dead letters. None as for `waiting`.
+        kept: Recently finished jobs retained in Redis, by status.
+    """
+
+    queue: str
+    consumer: str | None
+    whole: bool
+    ready: Mapping[str, int]
+    oldest_ready_seconds: float | None
+    delayed: int
+    next_due: datetime | None
+    running: int
+    orphaned: int
+    waiting: int | None
+    dead: int | None
+    kept: Mapping[str, int]

@@ -1,0 +1,66 @@
+"""The status of job queues."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
+from outbox.operations.models import QueueStatus
+from outbox.operations.stream_status import count_failures, groups_by_stream
+from outbox.postgres import schema as schemas
+from outbox.settings import RelaySettings
+from outbox.transport import Marker
+from outbox.transport.base import queue_of
+
+
+def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[QueueStatus]:
+    """Return every queue in Redis or the outbox, ordered by name. Read-only.
+
+    Args:
+        consumer_schema: See `status`.
+
+    Raises:
+        SchemaError: The tables are missing or have an incompatible revision.
+        psycopg.Error: PostgreSQL is unavailable.
+        TransportError: Redis is unavailable or all queues are unusable. If only some are, they are logged and omitted.
+    """
+    with opened(settings, database_seconds=DATABASE_TIMEOUT_SECONDS) as (store, connection, transport):
+        with schemas.answering(connection, DATABASE_TIMEOUT_SECONDS):
+            recorded = [head.stream for head in store.heads(connection) if is_queue(head.stream)]
+            groups = groups_by_stream(store.groups(connection))
+            dead, waiting = map(_by_queue, count_failures(connection, consumer_schema))
+        markers = transport.markers(recorded) if recorded else {}
+        statuses = []
+        for state in transport.lists.queues(map(queue_of, recorded)):
+            stream, kept = QUEUE_PREFIX + state.queue, dict(state.counts)
+            delayed, running, _ = (kept.pop(status, 0) for status in ("delayed", "running", "ready"))
+            kept.pop("waiting", None)  # PostgreSQL is authoritative for this count
+            statuses.append(
+                QueueStatus(
+                    state.queue,
+                    state.group or min(groups.get(stream, ()), default=None),
+                    stream not in markers or isinstance(markers[stream], Marker),
+                    state.ready,
+                    state.oldest_ready_seconds,
+                    delayed,
+                    state.next_due,
+                    running,
+                    state.orphaned,
+                    None if waiting is None else waiting[stream],
+                    None if dead is None else dead[stream],
+                    kept,
+                )
+            )
+        return statuses
+
+
+def _by_queue(numbers: Mapping[tuple[str, str], int] | None) -> Counter[str] | None:
+    """Sum the counts per stream across consumers."""
+    if numbers is None:
+        return None
+    found = Counter[str]()
+    for (stream, _), number in numbers.items():
+        found[stream] += number
+    return found
