@@ -1,22 +1,65 @@
-"""The transport between relay and consumers; see `outbox.transport.base` for the contract."""
+"""The transport between the relay and consumers.
 
-from outbox.transport.base import Claim, Delivery, Marker, Part, Settled, StreamInfo, Transport, Wait
+* `protocol`, `types`, `naming`: the contract, its data types, and stream names.
+* `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
+* `redis`: connections, cluster routing, scripts and ACL rules.
+* `memory`: an in-process implementation for tests.
+"""
+
+from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.transport.memory import MemoryTransport
+from outbox.transport.naming import CONSUMER_NAME, queue_of, side_stream, stream_of, streams_of, topic_of
+from outbox.transport.protocol import Transport
 from outbox.transport.queue import ListTransport
+from outbox.transport.redis.replies import is_too_old
 from outbox.transport.router import Router
 from outbox.transport.stream import StreamTransport
+from outbox.transport.types import (
+    Claim,
+    Delivery,
+    DeliveryState,
+    GroupState,
+    JobState,
+    Marker,
+    Part,
+    QueueState,
+    ServerFacts,
+    Settled,
+    StreamInfo,
+    StreamState,
+    Wait,
+    batch_number,
+    decode_ahead,
+)
 
 __all__ = [
+    "CONSUMER_NAME",
+    "QUEUE_PREFIX",
     "Claim",
     "Delivery",
+    "DeliveryState",
+    "GroupState",
+    "JobState",
     "ListTransport",
     "Marker",
     "MemoryTransport",
     "Part",
+    "QueueState",
     "Router",
+    "ServerFacts",
     "Settled",
     "StreamInfo",
+    "StreamState",
     "StreamTransport",
     "Transport",
     "Wait",
+    "batch_number",
+    "decode_ahead",
+    "is_queue",
+    "is_too_old",
+    "queue_of",
+    "side_stream",
+    "stream_of",
+    "streams_of",
+    "topic_of",
 ]

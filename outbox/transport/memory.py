@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from outbox.envelope import Run
 from outbox.errors import GroupLost, TransportError
-from outbox.transport.base import (
+from outbox.transport.types import (
     Claim,
     Delivery,
     GroupState,
@@ -211,9 +211,11 @@ class MemoryTransport:
             for name in streams:
                 stream = self._streams.setdefault(name, _Stream())
                 stream.info = replace(
-                    stream.info, keep_seconds=keep_seconds, stays_seconds=stays_seconds,
+                    stream.info,
+                    keep_seconds=keep_seconds,
+                    stays_seconds=stays_seconds,
                     oldest=stream.info.oldest if oldest is None else oldest,
-                )  # fmt: skip
+                )
 
     def info(self, stream: str) -> StreamInfo:
         with self._changed:

@@ -6,26 +6,15 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Literal
 
-from outbox.envelope import Run
+from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
-from outbox.transport.base import (
-    Claim,
-    Delivery,
-    Marker,
-    Part,
-    ServerFacts,
-    Settled,
-    StreamInfo,
-    StreamState,
-    Transport,
-    Wait,
-    is_queue,
-)
+from outbox.transport.protocol import Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
-from outbox.transport.redis.relayed import longest
+from outbox.transport.redis.durability import max_wait_seconds
 from outbox.transport.stream import StreamTransport
+from outbox.transport.types import Claim, Delivery, Marker, Part, ServerFacts, Settled, StreamInfo, StreamState, Wait
 
 
 class Router:
@@ -55,7 +44,7 @@ class Router:
         Raises:
             ValueError: The URL is malformed.
         """
-        servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + longest(wait))
+        servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + max_wait_seconds(wait))
         return cls(
             StreamTransport(servers, prefix, wait), ListTransport(servers, prefix, wait, claim_seconds=claim_seconds)
         )
@@ -184,7 +173,7 @@ class Router:
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         return self._only(_streams(deliveries)).inherit(group, consumer, late, deliveries)
 
-    # --- diagnostics --- --
+    # --- diagnostics ---
 
     def nodes(self) -> list[str]:
         return self.streams.nodes()

@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import secrets
@@ -22,48 +21,46 @@ import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any, Final
 
 import redis
 
-from outbox.envelope import Event, wire
+from outbox.envelope import QUEUE_PREFIX, Event, is_queue, wire
 from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
-from outbox.telemetry import tracing as otel
-from outbox.transport.base import (
-    QUEUE_PREFIX,
-    Claim,
-    Delivery,
-    GroupState,
-    JobState,
-    Marker,
-    QueueState,
-    Settled,
-    StreamState,
-    Wait,
-    is_queue,
-    queue_of,
+from outbox.transport.naming import queue_of
+from outbox.transport.queue.codec import (
+    decode_text,
+    encode_outcome,
+    job_row,
+    parse_deliveries,
+    parse_job_state,
+    parse_queue_state,
+    parse_stream_state,
+    split_receipt,
 )
 from outbox.transport.redis.cluster import Cluster
-from outbox.transport.redis.relayed import RelayedTransport, Script, packed, settle
+from outbox.transport.redis.relayed import RelayedTransport
+from outbox.transport.redis.replies import raise_unless_recoverable
+from outbox.transport.redis.scripts import Script, packed
 from outbox.transport.redis.servers import Listener, Server, answer
+from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
 
 _log = logging.getLogger("outbox.transport.list")
 
 #: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000
-_CLAIM = Script.of("queue", "queue_claim", flags="allow-oom")
-_HOLD = Script.of("queue", "queue_hold", flags="allow-oom")
-_SETTLE = Script.of("queue", "queue_settle", flags="allow-oom")
-_INSPECT = Script.of("queue", "queue_inspect")
-_GROUP = Script.of("queue", "queue_group", flags="allow-oom")  # draining a full server needs a consumer
+_CLAIM = Script.of("queue/queue", "queue/queue_claim", flags="allow-oom")
+_HOLD = Script.of("queue/queue", "queue/queue_hold", flags="allow-oom")
+_SETTLE = Script.of("queue/queue", "queue/queue_settle", flags="allow-oom")
+_INSPECT = Script.of("queue/queue", "queue/queue_inspect")
+_GROUP = Script.of("queue/queue", "queue/queue_group", flags="allow-oom")  # draining a full server needs a consumer
 #: Maximum jobs per queue that one `ListTransport.reclaim` call requeues.
 _RECLAIMED = 128
 #: Maximum wait for a notification, which may be lost.
 _LONGEST_WAIT_SECONDS = 1.0
 #: Interval at which producers register a queue again.
-_REMEMBERED_SECONDS = 10.0
+_REGISTER_SECONDS = 10.0
 _COMPLETED = Settled("completed")
 
 
@@ -75,7 +72,7 @@ class ListTransport(RelayedTransport):
         kept: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
     """
 
-    _PUBLISH = Script.of("queue", "queue_publish")
+    _PUBLISH = Script.of("queue/queue", "queue/queue_publish")
 
     def __init__(
         self,
@@ -89,12 +86,12 @@ class ListTransport(RelayedTransport):
         super().__init__(client, prefix, wait)
         self._claim_seconds, self._claim_ms, self._kept = claim_seconds, round(claim_seconds * 1000), kept
         self._reclaim_due = 0.0
-        self._remembered: dict[str, float] = {}
+        self._register_due: dict[str, float] = {}
         self._listeners: list[Listener] = []
         self._process_id = os.getpid()
-        self._deaf = False
+        self._subscribe_failure_logged = False
         #: Read errors by group and stream, deferred because other queues returned jobs.
-        self._untold: dict[tuple[str, str], TransportError] = {}
+        self._deferred_errors: dict[tuple[str, str], TransportError] = {}
 
     def close(self) -> None:
         while self._listeners:
@@ -104,7 +101,7 @@ class ListTransport(RelayedTransport):
     # --- the relay's side ---
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
-        self._remember(streams)
+        self._register(streams)
         super().leave(streams, keep_seconds, oldest, stays_seconds)
 
     def inspect(
@@ -115,20 +112,20 @@ class ListTransport(RelayedTransport):
         Jobs start out of order, so `GroupState.delivered` is the newest batch and `undelivered` counts all jobs that
         have not started.
         """
-        return _stream_state(*self._one(stream, _INSPECT, "state"))
+        return parse_stream_state(*self._run_on_queue(stream, _INSPECT, "state"))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
         """Inspect several queues in one round trip."""
         replies = self._script(_INSPECT, [(stream, ("state",)) for stream in streams])
         return {
-            stream: reply if isinstance(reply, TransportError) else _stream_state(*reply)
+            stream: reply if isinstance(reply, TransportError) else parse_stream_state(*reply)
             for stream, reply in zip(streams, replies, strict=True)
         }
 
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
         """Return the IDs of outstanding jobs only."""
         ids = []
-        for each in self._one(stream, _INSPECT, "after", batch, limit):
+        for each in self._run_on_queue(stream, _INSPECT, "after", batch, limit):
             with suppress(ValueError):  # written externally
                 ids.append(uuid.UUID(each.decode(errors="replace")))
         return ids
@@ -139,32 +136,32 @@ class ListTransport(RelayedTransport):
     def drop_group(self, group: str, stream: str) -> bool:
         """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
-            return bool(self._one(stream, _GROUP, "drop", group) == 1)
+            return bool(self._run_on_queue(stream, _GROUP, "drop", group) == 1)
         except StreamUnusable:  # there is no such queue
             return False
 
     # --- the consumer's side ---
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
-        self._remember(streams)
+        self._register(streams)
         return self._opened(streams, self._script(_GROUP, [(stream, ("open", group)) for stream in streams]))
 
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
         end = time.monotonic() + block_seconds
-        found, pause = self._read(group, consumer, streams, count)
+        found, delay = self._read(group, consumer, streams, count)
         if found or block_seconds <= 0:
             return found
         listener = self._listener()
         try:
             while not found and (left := end - time.monotonic()) > 0:
-                if not self._listens_anew(listener, streams):  # a new subscription may have missed a notification
-                    self._hear(listener, min(left, pause, _LONGEST_WAIT_SECONDS))
-                found, pause = self._read(group, consumer, streams, count)
+                if not self._subscribe(listener, streams):  # a new subscription may have missed a notification
+                    self._await_notification(listener, min(left, delay, _LONGEST_WAIT_SECONDS))
+                found, delay = self._read(group, consumer, streams, count)
         finally:
             if found:
-                listener.hear_nothing()  # notifications would accumulate while the worker is busy
+                listener.unsubscribe()  # notifications would accumulate while the worker is busy
             self._listeners.append(listener)
         return found
 
@@ -174,7 +171,7 @@ class ListTransport(RelayedTransport):
         If some queues fail while others return jobs, the next call raises the error. Otherwise the failed queues would
         not be reopened as long as the others have jobs.
         """
-        for error in [self._untold.pop((group, stream), None) for stream in streams]:
+        for error in [self._deferred_errors.pop((group, stream), None) for stream in streams]:
             if error is not None:
                 raise error
         token = secrets.token_hex(8)
@@ -182,22 +179,22 @@ class ListTransport(RelayedTransport):
         replies = self._script(_CLAIM, [(stream, arguments) for stream in streams])
         found: list[Delivery] = []
         failed: dict[str, TransportError] = {}
-        pause = float("inf")
+        delay = float("inf")
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
                 failed[stream] = reply
                 continue
             jobs, lost, due_ms = reply
-            self._tell_lost(stream, lost)
-            found += _deliveries(stream, jobs)
+            self._log_lost(stream, lost)
+            found += parse_deliveries(stream, jobs)
             if due_ms >= 0:
-                pause = min(pause, due_ms / 1000)
+                delay = min(delay, due_ms / 1000)
         if failed and not found:
             raise next(iter(failed.values()))
         for stream, error in failed.items():
             if not isinstance(error, TransportUnavailable):
-                self._untold[group, stream] = error
-        return found, pause
+                self._deferred_errors[group, stream] = error
+        return found, delay
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         """Acknowledge jobs, except those that another worker has since claimed."""
@@ -205,32 +202,43 @@ class ListTransport(RelayedTransport):
         calls: dict[str, list[Any]] = {}
         for delivery, what in pairs:
             arguments = calls.setdefault(delivery.stream, ["ack", self._kept])
-            arguments += [*_split(delivery.receipt), *_outcome(what)]
+            arguments += [*split_receipt(delivery.receipt), *encode_outcome(what)]
         replies = self._script(_SETTLE, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
-        settle(replies)
+        raise_unless_recoverable(replies)
         for stream, reply in zip(calls, replies, strict=True):
             if not isinstance(reply, TransportError) and reply:
                 _log.warning(
-                    "lost claim: %d jobs of %s were done here, but not acknowledged: others have claimed them meanwhile, since "
+                    "lost claim: %d jobs of %s finished but were not acknowledged: other workers claimed them because "
                     "this process did not renew its claims in time; the first is %s",
-                    len(reply), stream, reply[0].decode(errors="replace"),
+                    len(reply),
+                    stream,
+                    reply[0].decode(errors="replace"),
                     extra={"action": "claim_lost", "stream": stream, "lost": len(reply)},
-                )  # fmt: skip
+                )
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        arguments = [part for event_id, what in ended.items() for part in (event_id, "", *_outcome(what))]
+        arguments = [part for event_id, what in ended.items() for part in (event_id, "", *encode_outcome(what))]
         if arguments:
-            self._one(stream, _SETTLE, "settle", self._kept, *arguments)
+            self._run_on_queue(stream, _SETTLE, "settle", self._kept, *arguments)
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
-        jobs, lost, began = self._one(
-            stream, _CLAIM, "overdue", self._claim_ms, count, self._kept, group, consumer, secrets.token_hex(8),
-            round(idle_seconds * 1000), cursor or "",
-        )  # fmt: skip
+        jobs, lost, began = self._run_on_queue(
+            stream,
+            _CLAIM,
+            "overdue",
+            self._claim_ms,
+            count,
+            self._kept,
+            group,
+            consumer,
+            secrets.token_hex(8),
+            round(idle_seconds * 1000),
+            cursor or "",
+        )
         return Claim(
-            _deliveries(stream, jobs), [each.decode(errors="replace") for each in lost], began.decode() or None
+            parse_deliveries(stream, jobs), [each.decode(errors="replace") for each in lost], began.decode() or None
         )
 
     def reclaim(self) -> int:
@@ -242,16 +250,18 @@ class ListTransport(RelayedTransport):
             TransportError: No queue is usable.
         """
         arguments = ("reclaim", self._claim_ms, _RECLAIMED, self._kept, "", "", "")
-        again = 0
-        for stream, (_, lost, ready) in self._of_each(self._known(), _CLAIM, arguments, logging.DEBUG):
-            self._tell_lost(stream, lost)
-            again += ready
+        requeued = 0
+        for stream, (_, lost, ready) in self._run_on_each(self._known(), _CLAIM, arguments, logging.DEBUG):
+            self._log_lost(stream, lost)
+            requeued += ready
             if ready:
                 _log.info(
-                    "%d jobs of %s are ready again: nobody has renewed their claims", ready, stream,
+                    "%d jobs of %s were requeued because their claims expired",
+                    ready,
+                    stream,
                     extra={"action": "reclaimed", "stream": stream, "jobs": ready},
-                )  # fmt: skip
-        return again
+                )
+        return requeued
 
     def reclaim_when_due(self) -> None:
         """Run `reclaim` four times per claim period, so that abandoned jobs are ready within two periods.
@@ -260,17 +270,17 @@ class ListTransport(RelayedTransport):
             TransportError: Reclaiming failed. A later call retries it.
         """
         if time.monotonic() >= self._reclaim_due:
-            pause = self._claim_seconds / 4
+            delay = self._claim_seconds / 4
             try:
                 if self.reclaim() >= _RECLAIMED:
-                    pause = 0
+                    delay = 0
             except StreamUnusable:  # permission denied: the server logs each denial, so do not retry early
                 pass
             except TransportError:
-                pause = _LONGEST_WAIT_SECONDS
+                delay = _LONGEST_WAIT_SECONDS
                 raise
             finally:
-                self._reclaim_due = time.monotonic() + pause
+                self._reclaim_due = time.monotonic() + delay
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
         self._hold("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])
@@ -282,8 +292,8 @@ class ListTransport(RelayedTransport):
         return self._hold("keep", consumer, consumer, [(d, "") for d in deliveries])
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        jobs, _, _ = self._one(stream, _CLAIM, "left", self._claim_ms, count, self._kept, group, consumer, "")
-        return _deliveries(stream, jobs)
+        jobs, _, _ = self._run_on_queue(stream, _CLAIM, "left", self._claim_ms, count, self._kept, group, consumer, "")
+        return parse_deliveries(stream, jobs)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         return self._hold("keep", consumer, late, [(d, d.count) for d in deliveries], absent=False)
@@ -295,16 +305,16 @@ class ListTransport(RelayedTransport):
         calls: dict[str, list[Any]] = {}
         for delivery, count in counts:
             arguments = calls.setdefault(delivery.stream, [what, self._claim_ms, consumer, late])
-            arguments += [*_split(delivery.receipt), count]
+            arguments += [*split_receipt(delivery.receipt), count]
         replies = self._script(_HOLD, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
-        settle(replies)
-        ours: dict[str, set[str] | None] = {
-            stream: None if isinstance(reply, TransportError) else set(map(_text, reply))
+        raise_unless_recoverable(replies)
+        owned: dict[str, set[str] | None] = {
+            stream: None if isinstance(reply, TransportError) else set(map(decode_text, reply))
             for stream, reply in zip(calls, replies, strict=True)
         }
-        return [d for d, _ in counts if (absent if (those := ours[d.stream]) is None else d.receipt in those)]
+        return [d for d, _ in counts if (absent if (receipts := owned[d.stream]) is None else d.receipt in receipts)]
 
-    # --- job submission and status --- -------------------------
+    # --- job submission and status ---
 
     def enqueue(self, jobs: Sequence[Event]) -> list[bool]:
         """Enqueue jobs without a database transaction. Redis may lose them undetected.
@@ -320,11 +330,14 @@ class ListTransport(RelayedTransport):
         """
         order = sorted(range(len(jobs)), key=lambda number: jobs[number].topic)
         streams = [(stream, list(numbers)) for stream, numbers in groupby(order, key=lambda number: jobs[number].topic)]
-        self._remember([stream for stream, _ in streams if time.monotonic() >= self._remembered.get(stream, 0.0)])
-        replies = self._script(self._PUBLISH, [
-            (stream, ("", "", 1, packed(wire([_row(jobs[number]) for number in numbers])), 0, "enqueue"))
-            for stream, numbers in streams
-        ])  # fmt: skip
+        self._register([stream for stream, _ in streams if time.monotonic() >= self._register_due.get(stream, 0.0)])
+        replies = self._script(
+            self._PUBLISH,
+            [
+                (stream, ("", "", 1, packed(wire([job_row(jobs[number]) for number in numbers])), 0, "enqueue"))
+                for stream, numbers in streams
+            ],
+        )
         added = [False] * len(jobs)
         for (_, numbers), reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
@@ -339,8 +352,8 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        found = self._one(QUEUE_PREFIX + queue, _INSPECT, "job", job_id)
-        return _job_state(queue, *found) if found else None
+        found = self._run_on_queue(QUEUE_PREFIX + queue, _INSPECT, "job", job_id)
+        return parse_job_state(queue, *found) if found else None
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
         """List jobs by status: unstarted jobs in queue order, finished jobs newest first.
@@ -352,9 +365,9 @@ class ListTransport(RelayedTransport):
             TransportError: The queue cannot be read.
         """
         states = []
-        for each in self._one(QUEUE_PREFIX + queue, _INSPECT, "jobs", status, limit, after):
+        for each in self._run_on_queue(QUEUE_PREFIX + queue, _INSPECT, "jobs", status, limit, after):
             with suppress(ValueError):  # written externally
-                states.append(_job_state(queue, *each))
+                states.append(parse_job_state(queue, *each))
         return states
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
@@ -365,7 +378,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be used.
         """
-        was = self._one(QUEUE_PREFIX + queue, _SETTLE, "cancel", self._kept, job_id, "", "", "", "")
+        was = self._run_on_queue(QUEUE_PREFIX + queue, _SETTLE, "cancel", self._kept, job_id, "", "", "", "")
         return was.decode() or None
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
@@ -380,20 +393,22 @@ class ListTransport(RelayedTransport):
         """
         streams = sorted({*self._known(), *(QUEUE_PREFIX + name for name in also)})
         return [
-            _queue_state(queue_of(stream), state)
-            for stream, state in self._of_each(streams, _INSPECT, ("state", "ended" if ended else ""), logging.WARNING)
+            parse_queue_state(queue_of(stream), state)
+            for stream, state in self._run_on_each(
+                streams, _INSPECT, ("state", "ended" if ended else ""), logging.WARNING
+            )
         ]
 
     # --- internals ---
 
-    def _one(self, stream: str, script: Script, *arguments: Any) -> Any:
+    def _run_on_queue(self, stream: str, script: Script, *arguments: Any) -> Any:
         """Run a script on one queue. An error reply raises `TransportError`."""
         (reply,) = self._script(script, [(stream, arguments)])
         if isinstance(reply, TransportError):
             raise reply
         return reply
 
-    def _of_each(
+    def _run_on_each(
         self, streams: Sequence[str], script: Script, arguments: tuple[Any, ...], level: int
     ) -> list[tuple[str, Any]]:
         """Run a script on each queue. Unusable queues are logged and skipped.
@@ -406,9 +421,12 @@ class ListTransport(RelayedTransport):
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
                 _log.log(
-                    level, "queue %s is left out: %s", queue_of(stream), reply,
+                    level,
+                    "skipping queue %s: %s",
+                    queue_of(stream),
+                    reply,
                     extra={"action": "queue_failed", "stream": stream},
-                )  # fmt: skip
+                )
                 failed.append(reply)
             else:
                 found.append((stream, reply))
@@ -420,23 +438,25 @@ class ListTransport(RelayedTransport):
     def _queues_key(self) -> str:
         return f"{self._prefix}queues"
 
-    def _remember(self, streams: Sequence[str]) -> None:
+    def _register(self, streams: Sequence[str]) -> None:
         """Register the queues. A rejected write is ignored, because registration is repeated periodically."""
         if streams:
             self._servers.run([(self._queues_key, (b"SADD", self._queues_key, *streams))])
-            self._remembered |= dict.fromkeys(streams, time.monotonic() + _REMEMBERED_SECONDS)
+            self._register_due |= dict.fromkeys(streams, time.monotonic() + _REGISTER_SECONDS)
 
     def _known(self) -> list[str]:
         names = answer(self._servers, self._queues_key, (b"SMEMBERS", self._queues_key))
-        return sorted(filter(is_queue, map(_text, names)))  # other applications may use the same key
+        return sorted(filter(is_queue, map(decode_text, names)))  # other applications may use the same key
 
-    def _tell_lost(self, stream: str, lost: Sequence[bytes]) -> None:
+    def _log_lost(self, stream: str, lost: Sequence[bytes]) -> None:
         if lost:
             _log.error(
-                "%d jobs of %s have lost their data (DEL, eviction); the relay publishes again what it has; the first is %s",
-                len(lost), stream, lost[0].decode(errors="replace"),
+                "%d jobs of %s lost their data (DEL or eviction); the relay republishes those in the outbox; first: %s",
+                len(lost),
+                stream,
+                lost[0].decode(errors="replace"),
                 extra={"action": "jobs_lost", "stream": stream, "lost": len(lost)},
-            )  # fmt: skip
+            )
 
     def _listener(self) -> Listener:
         if self._process_id != os.getpid():  # after a fork, the listeners belong to the parent
@@ -446,104 +466,21 @@ class ListTransport(RelayedTransport):
         except IndexError:
             return Listener(self._servers)
 
-    def _listens_anew(self, listener: Listener, streams: Sequence[str]) -> bool:
+    def _subscribe(self, listener: Listener, streams: Sequence[str]) -> bool:
         try:
-            return listener.hear([f"{self._key(stream)}:wake" for stream in streams])
+            return listener.subscribe([f"{self._key(stream)}:wake" for stream in streams])
         except TransportError as error:
-            if not self._deaf:
-                self._deaf = True
-                _log.warning("cannot hear of new jobs, looks for them instead: %s", error, extra={"action": "deaf"})
+            if not self._subscribe_failure_logged:
+                self._subscribe_failure_logged = True
+                _log.warning(
+                    "cannot subscribe to job notifications; polling instead: %s", error, extra={"action": "deaf"}
+                )
             return False
 
     @staticmethod
-    def _hear(listener: Listener, seconds: float) -> None:
+    def _await_notification(listener: Listener, seconds: float) -> None:
         started = time.monotonic()
         try:
             listener.wait(seconds)
         except TransportError:  # the next poll reports a persistent error
             time.sleep(max(0.0, seconds - (time.monotonic() - started)))
-
-
-def _split(receipt: str) -> tuple[str, str]:
-    """Split a receipt into job ID and claim token."""
-    job_id, _, token = receipt.rpartition(":")
-    return job_id, token
-
-
-def _outcome(settled: Settled) -> tuple[str, bytes, str]:
-    return settled.status, settled.result or b"", settled.error or ""
-
-
-def _deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
-    return [
-        Delivery(stream, f"{_text(job_id)}:{_text(token)}", _wire_fields(fields), count)
-        for job_id, token, count, fields in jobs
-    ]
-
-
-def _wire_fields(fields: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return the fields without the queue's internal ones."""
-    return {
-        name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")
-    }  # fmt: skip
-
-
-def _text(value: bytes) -> str:
-    return value.decode(errors="backslashreplace")
-
-
-def _instant(value: bytes | None) -> datetime | None:
-    """Parse Unix time in milliseconds. Return None for a missing or invalid value."""
-    try:
-        return datetime.fromtimestamp(float(value or 0) / 1000, UTC) if value and float(value) > 0 else None
-    except (ValueError, OverflowError, OSError):
-        return None
-
-
-def _job_state(queue: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
-    own = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
-    wired = _wire_fields(fields)
-    priority = wired.get(b"priority", b"normal").decode(errors="replace")
-    error = own.get(b":error")
-    return JobState(
-        queue, uuid.UUID(_text(job_id)), _text(own[b":status"]), _instant(own.get(b":since")), _instant(own.get(b":added")),
-        _instant(own.get(b":due")), priority if priority in ("high", "low") else "normal", int(own.get(b":count", 0)),
-        _text(own[b":by"]) if b":by" in own else None, _instant(deadline), own.get(b":result"),
-        None if error is None else _text(error), wired,
-    )  # fmt: skip
-
-
-def _stream_state(
-    outstanding: int, missing: int, text: bytes, group: bytes, running: int, oldest: bytes, lowest: bytes, undelivered: int,
-    idle_ms: bytes, *more: Any,
-) -> StreamState:  # fmt: skip
-    marker = Marker.parse(text.decode())
-    newest = marker.seq if marker else 0
-    acked = min(newest, int(float(lowest)) - 1) if lowest else newest
-    return StreamState(
-        outstanding, missing, 0,
-        [GroupState(
-            group.decode(errors="backslashreplace"), running, oldest.decode() or None, acked if not missing else None, newest,
-            undelivered, float(idle_ms) / 1000 if idle_ms != b"-1" else None, marker.label if marker else "", more[4],
-        )] if group else [],
-        marker,
-    )  # fmt: skip
-
-
-def _queue_state(queue: str, state: Sequence[Any]) -> QueueState:
-    group, running = state[3:5]
-    high, normal, low, delayed, orphaned, oldest, due, ended, now = state[9:]
-    counts = {"ready": high + normal + low, "delayed": delayed, "running": running}
-    counts |= {_text(status): number for status, number in zip(ended[::2], ended[1::2], strict=True)}
-    waits = max(0.0, (float(now) - float(oldest)) / 1000) if oldest else None
-    ready = {"high": high, "normal": normal, "low": low}
-    return QueueState(queue, counts, orphaned, waits, _instant(due), _text(group) or None, ready)
-
-
-def _row(job: Event) -> tuple[Any, ...]:
-    """Convert a job to the row format that the relay reads (`outbox.envelope.ROW`)."""
-    headers = dict(otel.joined(getattr(job, "all_headers", job.headers), otel.current()))
-    return (
-        job.data, str(job.id), job.type, job.key, None if job.version is None else str(job.version), job.content_type,
-        None if job.time is None else job.time.isoformat(), job.source, json.dumps(headers) if headers else None,
-    )  # fmt: skip

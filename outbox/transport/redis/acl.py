@@ -12,22 +12,22 @@ from typing import Final
 from outbox.envelope import is_queue
 
 _ALWAYS: Final = "info time eval evalsha exists hmget cluster|slots cluster|info asking"
-_LOOKING: Final = "xrange xrevrange xpending xinfo|stream xinfo|groups xinfo|consumers"
+_INSPECT_STREAMS: Final = "xrange xrevrange xpending xinfo|stream xinfo|groups xinfo|consumers"
 _STREAMS: Final = {
-    "relay": f"{_LOOKING} hset hdel hincrby xadd xtrim xgroup|destroy xgroup|delconsumer",
+    "relay": f"{_INSPECT_STREAMS} hset hdel hincrby xadd xtrim xgroup|destroy xgroup|delconsumer",
     # Consumers also remove stale consumer names and trim their own replay streams.
-    "consumer": f"{_LOOKING} hdel hincrby xgroup|create xreadgroup xack xclaim xtrim xgroup|delconsumer",
-    "monitor": _LOOKING,
+    "consumer": f"{_INSPECT_STREAMS} hdel hincrby xgroup|create xreadgroup xack xclaim xtrim xgroup|delconsumer",
+    "monitor": _INSPECT_STREAMS,
 }
-_LOOKING_AT_JOBS: Final = (
+_INSPECT_QUEUES: Final = (
     "smembers hget hgetall hkeys hlen hexists llen lrange lindex zcard zscore zcount zrange zrevrange zrangebyscore "
     "zrevrangebyscore"
 )
-_WORKING: Final = (
-    f"{_LOOKING_AT_JOBS} sadd del hset hsetnx hdel hincrby lpush rpush lpop lrem zadd zrem zpopmin "
+_MODIFY_QUEUES: Final = (
+    f"{_INSPECT_QUEUES} sadd del hset hsetnx hdel hincrby lpush rpush lpop lrem zadd zrem zpopmin "
     "publish subscribe unsubscribe"
 )
-_QUEUES: Final = {"relay": _WORKING, "consumer": _WORKING, "monitor": _LOOKING_AT_JOBS}
+_QUEUES: Final = {"relay": _MODIFY_QUEUES, "consumer": _MODIFY_QUEUES, "monitor": _INSPECT_QUEUES}
 
 
 def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox") -> list[str]:

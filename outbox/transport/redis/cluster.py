@@ -34,11 +34,11 @@ _NODES = 64
 #: Maximum attempts for a redirected call. Nodes can learn of a slot migration at different times.
 _HOPS = 5
 #: Cooldown after a node times out, so that it does not keep delaying streams on other nodes.
-_REST_SECONDS = 5.0
+_COOLDOWN_SECONDS = 5.0
 #: Allowance for a late blocking timeout: the server checks ten times per second (setting ``hz``).
 _LATE_SECONDS = 0.15
 #: Time to wait for in-flight reads on close. Entries that a longer read receives are later claimed by other workers.
-_END_SECONDS = 1.0
+_CLOSE_SECONDS = 1.0
 
 _STATE: tuple[Call, ...] = (("", (b"CLUSTER", b"INFO")), ("", (b"CLUSTER", b"SLOTS")))
 
@@ -55,16 +55,16 @@ class Cluster:
         self._seeds = list(seeds)
         self._options = {"max_connections": 1 << 20, **options}
         self._closed = False
-        self._begin_anew()
+        self._reset()
         _clusters.add(self)
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         """Reset the state. A forked child inherits no threads and must not use its parent's connections."""
         self._known: dict[Host, Server] = {}
         self._owners: dict[int, Host] = {}
         self._current = threading.Event()  # set while the slot map is presumed current
         self._lock = threading.Lock()
-        self._at_once = ThreadPoolExecutor(_NODES, thread_name_prefix="outbox-node")
+        self._node_pool = ThreadPoolExecutor(_NODES, thread_name_prefix="outbox-node")
         self._readers = ThreadPoolExecutor(_READERS, thread_name_prefix="outbox-read")
         self._reads: dict[tuple[tuple[str, str], str], Future[Any]] = {}
         self._reads_end = 0.0
@@ -74,55 +74,56 @@ class Cluster:
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
         replies: list[Any] = [None] * len(calls)
-        behind: list[Any] = []
-        left, asking = list(range(len(calls))), dict[int, Host]()
+        trailing: list[Any] = []
+        remaining, asking = list(range(len(calls))), dict[int, Host]()
         for _ in range(_HOPS):
-            self._look()
-            shares: dict[tuple[Host | None, bool], list[int]] = {}
-            for number in left:
+            self._refresh_slots()
+            by_node: dict[tuple[Host | None, bool], list[int]] = {}
+            for number in remaining:
                 owner = asking.get(number) or self._owners.get(key_slot(calls[number][0].encode()))
-                shares.setdefault((owner, number in asking), []).append(number)
-            asking, left = {}, []
-            for host, numbers, found in self._share_out(shares, calls, then):
-                behind += found[len(numbers) :]
+                by_node.setdefault((owner, number in asking), []).append(number)
+            asking, remaining = {}, []
+            for host, numbers, found in self._run_on_nodes(by_node, calls, then):
+                trailing += found[len(numbers) :]
                 for number, reply in zip(numbers, found, strict=False):
                     replies[number] = reply
                     if host is None or not isinstance(reply, TransportError) or reply.code not in ("MOVED", "ASK"):
                         continue
-                    left.append(number)
+                    remaining.append(number)
                     slot, target = _redirection(reply, host)
                     if reply.code == "MOVED":
                         self._owners[slot] = target
                     else:
                         asking[number] = target
-            if not left:
+            if not remaining:
                 break
-        for number in left:
-            replies[number] = TransportUnavailable("Redis: the nodes do not agree who serves the slot", "MOVED")
+        for number in remaining:
+            replies[number] = TransportUnavailable("Redis: cluster nodes disagree about the slot owner", "MOVED")
         failed = [number for number, reply in enumerate(replies) if isinstance(reply, TransportUnavailable)]
         if failed:
             self._current.clear()
-            self._look()
+            self._refresh_slots()
             for number in failed:
-                replies[number] = _of_its_streams(replies[number])
-        return [*replies, *behind]
+                replies[number] = _as_stream_error(replies[number])
+        return [*replies, *trailing]
 
-    def _share_out(
-        self, shares: Mapping[tuple[Host | None, bool], list[int]], calls: Sequence[Call], then: Sequence[Command]
+    def _run_on_nodes(
+        self, by_node: Mapping[tuple[Host | None, bool], list[int]], calls: Sequence[Call], then: Sequence[Command]
     ) -> list[tuple[Host | None, list[int], list[Any]]]:
         """Run each node's calls concurrently. Return (node, call indexes, replies) tuples."""
-        tasks = [(host, asking, numbers) for (host, asking), numbers in shares.items()]
+        tasks = [(host, asking, numbers) for (host, asking), numbers in by_node.items()]
         *others, (host, asking, numbers) = tasks
         futures = [
-            self._at_once.submit(self._at, host, [calls[number] for number in numbers], asking, then)
+            self._node_pool.submit(self._run_on_node, host, [calls[number] for number in numbers], asking, then)
             for host, asking, numbers in others
         ]
-        mine = (host, numbers, self._at(host, [calls[number] for number in numbers], asking, then))
+        own = (host, numbers, self._run_on_node(host, [calls[number] for number in numbers], asking, then))
         return [
-            *((host, numbers, future.result()) for (host, _, numbers), future in zip(others, futures, strict=True)), mine
-        ]  # fmt: skip
+            *((host, numbers, future.result()) for (host, _, numbers), future in zip(others, futures, strict=True)),
+            own,
+        ]
 
-    def _at(
+    def _run_on_node(
         self, host: Host | None, calls: Sequence[Call], asking: bool = False, then: Sequence[Command] = ()
     ) -> list[Any]:
         """Run calls on one node, each after ASKING if `asking` is set. A node failure becomes every call's reply."""
@@ -143,9 +144,9 @@ class Cluster:
         pool = redis.ConnectionPool(host=host[0], port=host[1], **self._options)
         return self._known.setdefault(host, _Node(redis.Redis.from_pool(pool)))
 
-    # --- slot map --- ------
+    # --- slot map ---
 
-    def _look(self) -> None:
+    def _refresh_slots(self) -> None:
         """Reload the slot map if it may be stale.
 
         Raises:
@@ -156,47 +157,45 @@ class Cluster:
         with self._lock:
             if self._current.is_set():
                 return
-            last: object = "none was asked"
+            last: object = "no node was queried"
             for host in dict.fromkeys([*self._owners.values(), *self._seeds]):
-                state, slots = self._at(host, _STATE)
-                wrong = next((reply for reply in (state, slots) if isinstance(reply, TransportError)), None)
-                if wrong is None and b"cluster_state:ok" in state:
+                state, slots = self._run_on_node(host, _STATE)
+                error = next((reply for reply in (state, slots) if isinstance(reply, TransportError)), None)
+                if error is None and b"cluster_state:ok" in state:
                     self._owners = _owners(slots, host)
                     self._current.set()
-                    for gone in self._known.keys() - {*self._owners.values(), *self._seeds}:
-                        del self._known[gone]  # its connections close once unreferenced
+                    for removed in self._known.keys() - {*self._owners.values(), *self._seeds}:
+                        del self._known[removed]  # its connections close once unreferenced
                     return
-                last = wrong or f"{_name(host)} says that the cluster is down"
+                last = error or f"{_name(host)} reports that the cluster is down"
             code = last.code if isinstance(last, TransportError) else "CLUSTERDOWN"
-            raise TransportUnavailable(f"no node says that the cluster works; the last answer: {last}", code)
+            raise TransportUnavailable(f"no node reports a healthy cluster; last reply: {last}", code)
 
     def nodes(self) -> Mapping[str, Server]:
-        self._look()
+        self._refresh_slots()
         return {_name(host): self._server(host) for host in sorted(set(self._owners.values()))}
 
-    # --- blocking reads --- ----
+    # --- blocking reads ---
 
     def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
         if self._failures:
             raise self._failures.pop()
         end = time.monotonic() + block_seconds + _LATE_SECONDS
         self._reads_end = max(self._reads_end, end)
-        begun = [
-            self._begin(reader, key, command([key])) for key in keys if (reader, key) not in self._reads
-        ]  # fmt: skip
+        begun = [self._start_read(reader, key, command([key])) for key in keys if (reader, key) not in self._reads]
         if not block_seconds:
             wait(begun)
         while True:
             replies = self._collect(reader)
-            mine = [future for (who, _), future in self._reads.items() if who == reader]
-            if replies or self._failures or not mine or time.monotonic() >= end:
+            own = [future for (owner, _), future in self._reads.items() if owner == reader]
+            if replies or self._failures or not own or time.monotonic() >= end:
                 break
-            wait(mine, max(0.0, end - time.monotonic()), FIRST_COMPLETED)
+            wait(own, max(0.0, end - time.monotonic()), FIRST_COMPLETED)
         if self._failures and not replies:
             raise self._failures.pop()
         return replies
 
-    def _begin(self, reader: tuple[str, str], key: str, command: tuple[Any, ...]) -> Future[Any]:
+    def _start_read(self, reader: tuple[str, str], key: str, command: tuple[Any, ...]) -> Future[Any]:
         future = self._readers.submit(lambda: self.run([(key, command)])[0])
         self._reads[reader, key] = future
         return future
@@ -204,9 +203,9 @@ class Cluster:
     def _collect(self, reader: tuple[str, str]) -> list[Any]:
         """Return the replies of completed reads, and save the first error for `read` to raise."""
         replies = []
-        for who, key in [each for each, future in self._reads.items() if each[0] == reader and future.done()]:
+        for owner, key in [each for each, future in self._reads.items() if each[0] == reader and future.done()]:
             try:
-                reply = self._reads.pop((who, key)).result()
+                reply = self._reads.pop((owner, key)).result()
             except TransportError as error:
                 reply = error
             if isinstance(reply, TransportError):
@@ -216,12 +215,12 @@ class Cluster:
         return replies
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
-        wait(self._reads.values(), min(_END_SECONDS, max(0.0, self._reads_end - time.monotonic())))
+        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_end - time.monotonic())))
         return {reader: self._collect(reader) for reader in {reader for reader, _ in self._reads}}
 
     def close(self) -> None:
         self._closed = True
-        for executor in (self._at_once, self._readers):
+        for executor in (self._node_pool, self._readers):
             executor.shutdown(wait=False, cancel_futures=True)
         for server in self._known.values():
             server.close()
@@ -232,7 +231,7 @@ _clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for cluster in _clusters:
-        cluster._begin_anew()
+        cluster._reset()
 
 
 os.register_at_fork(after_in_child=_after_fork)
@@ -241,37 +240,37 @@ os.register_at_fork(after_in_child=_after_fork)
 class _Node(Server):
     """A cluster node that enters a cooldown after a timeout."""
 
-    _rests_until = 0.0
+    _cooldown_until = 0.0
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
-        if time.monotonic() < self._rests_until:
-            raise TransportUnavailable("Redis: a node did not answer just now", "TimeoutError")
+        if time.monotonic() < self._cooldown_until:
+            raise TransportUnavailable("Redis: node skipped after a recent timeout", "TimeoutError")
         try:
             return super().run(calls, then)
         except TransportUnavailable as error:
             if error.code == "TimeoutError":
-                self._rests_until = time.monotonic() + _REST_SECONDS
+                self._cooldown_until = time.monotonic() + _COOLDOWN_SECONDS
             raise
 
 
-def _owners(slots: Sequence[Any], asked: Host) -> dict[int, Host]:
+def _owners(slots: Sequence[Any], queried: Host) -> dict[int, Host]:
     """Parse a CLUSTER SLOTS reply. A missing host defaults to that of the queried node."""
     owners: dict[int, Host] = {}
     for first, last, primary, *_ in slots:
         host, port = primary[:2]
         known = host not in (None, b"", b"?")
-        owners |= dict.fromkeys(range(first, last + 1), (host.decode() if known else asked[0], int(port)))
+        owners |= dict.fromkeys(range(first, last + 1), (host.decode() if known else queried[0], int(port)))
     return owners
 
 
-def _redirection(error: TransportError, asked: Host) -> tuple[int, Host]:
+def _redirection(error: TransportError, queried: Host) -> tuple[int, Host]:
     """Parse MOVED or ASK (``… 3999 127.0.0.1:6381``). A missing host defaults to that of the queried node."""
     *_, slot, address = str(error.__cause__).split()
     host, _, port = address.rpartition(":")
-    return int(slot), (host or asked[0], int(port))
+    return int(slot), (host or queried[0], int(port))
 
 
-def _of_its_streams(error: TransportUnavailable) -> StreamUnusable:
+def _as_stream_error(error: TransportUnavailable) -> StreamUnusable:
     found = StreamUnusable(str(error), error.code)
     found.__cause__ = error
     return found

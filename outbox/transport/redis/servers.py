@@ -100,9 +100,9 @@ class Listener:
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
         self._channels: frozenset[str] = frozenset()
-        self._heard: PubSub | None = None
+        self._pubsub: PubSub | None = None
 
-    def hear(self, channels: Sequence[str]) -> bool:
+    def subscribe(self, channels: Sequence[str]) -> bool:
         """Subscribe to channels. Return whether the subscription is new and may have missed messages.
 
         Raises:
@@ -111,14 +111,14 @@ class Listener:
         if self._channels == frozenset(channels):
             return False
         with self._translated():
-            if self._heard is None:
-                self._heard = random.choice(list(self._servers.nodes().values())).channels()
-            self._heard.subscribe(*channels)
+            if self._pubsub is None:
+                self._pubsub = random.choice(list(self._servers.nodes().values())).channels()
+            self._pubsub.subscribe(*channels)
             left, end = len(channels), time.monotonic() + _SUBSCRIBED_SECONDS
             while left:
-                message = self._heard.get_message(timeout=max(0.0, end - time.monotonic()))
+                message = self._pubsub.get_message(timeout=max(0.0, end - time.monotonic()))
                 if message is None and time.monotonic() >= end:
-                    raise RedisTimeoutError("SUBSCRIBE is not answered")
+                    raise RedisTimeoutError("SUBSCRIBE timed out")
                 left -= message is not None and message["type"] == "subscribe"
         self._channels = frozenset(channels)
         return True
@@ -130,16 +130,16 @@ class Listener:
             TransportError: The listener is not connected.
         """
         with self._translated():
-            if self._heard is None:
+            if self._pubsub is None:
                 raise RedisConnectionError("not listening")
-            return self._heard.get_message(timeout=seconds) is not None
+            return self._pubsub.get_message(timeout=seconds) is not None
 
-    def hear_nothing(self) -> None:
-        """Unsubscribe until the next `hear`."""
+    def unsubscribe(self) -> None:
+        """Unsubscribe until the next `subscribe`."""
         self._channels = frozenset()
-        if self._heard is not None:
+        if self._pubsub is not None:
             with suppress(TransportError), self._translated():
-                self._heard.unsubscribe()  # type: ignore[no-untyped-call]  # untyped in redis-py
+                self._pubsub.unsubscribe()  # type: ignore[no-untyped-call]  # untyped in redis-py
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
@@ -155,10 +155,10 @@ class Listener:
 
     def close(self) -> None:
         """Close the connection."""
-        heard, self._heard, self._channels = self._heard, None, frozenset()
-        if heard is not None:
+        pubsub, self._pubsub, self._channels = self._pubsub, None, frozenset()
+        if pubsub is not None:
             with suppress(RedisError, OSError):
-                heard.close()
+                pubsub.close()
 
 
 def answer(server: Server | Servers, key: str, command: Command) -> Any:
@@ -203,7 +203,7 @@ def translated(error: RedisError) -> TransportError:
     if code in ("NOGROUP", "UNBLOCKED"):
         return _caused(GroupLost(f"Redis: {text}", code), error)
     if code in ("MOVED", "ASK"):
-        what = "this server is one of a cluster, and REDIS_URL does not say so (redis+cluster://host:port)"
+        what = "this server is a cluster node; set REDIS_URL to redis+cluster://host:port"
         return _caused(StreamUnusable(f"Redis: {what}", code), error)
     if code in _STREAM_CODES and isinstance(error, ResponseError):
         return _caused(StreamUnusable(f"Redis: {text}", code), error)

@@ -152,7 +152,9 @@ def test_what_the_scripts_call_is_allowed() -> None:
     """A script that gets a new command must not fail half-way for those who have such users."""
     folder = Path(acl.__file__).parents[1]
     allowed = {kind: {rule[1:] for rule in rules if rule[0] == "+"} for _, _, kind, *rules in printed()}
-    for script in folder.glob("*.lua"):
+    scripts = list(folder.rglob("*.lua"))
+    assert scripts
+    for script in scripts:
         called = re.findall(r"call\('([A-Z]+)'(?:, '([A-Z]+)')?", script.read_text())
         assert called or script.name == "queue_hold.lua"
         names = {"|".join(filter(None, words)).lower() for words in called}

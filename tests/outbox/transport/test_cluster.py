@@ -272,7 +272,7 @@ def test_errors_of_a_node_that_is_away_are_those_of_its_streams(stack: ExitStack
     assert there.memory_share() is None
     for node in bare.nodes[1:]:
         node.kill()
-    with pytest.raises(TransportUnavailable, match="no node says that the cluster works"):
+    with pytest.raises(TransportUnavailable, match="healthy cluster"):
         there.markers(STREAMS)
     with pytest.raises(TransportUnavailable):
         there.read("wallet", "one", STREAMS, 10, 0.1)
@@ -289,7 +289,7 @@ def test_a_cluster_that_refuses_everything_is_unavailable(stack: ExitStack) -> N
     fine = streams_by_node(cluster)[1][0]
     cluster.nodes[0].kill()
     eventually(lambda: "cluster_state:fail" in cluster.clients[1].execute_command("CLUSTER", "INFO"))
-    with pytest.raises(TransportUnavailable, match="says that the cluster is down"):
+    with pytest.raises(TransportUnavailable, match="reports that the cluster is down"):
         there.markers([fine])
     cluster.nodes[0].start()
     eventually(lambda: there.markers([fine]) == {fine: marker(1)}, 20, ignoring=(TransportUnavailable,))

@@ -972,7 +972,7 @@ def test_a_queue_that_cannot_be_used_hides_no_other(there: Queue, caplog: pytest
     there.transport.open(GROUP, ["queue/away"])
     lists = ListTransport(_OneNodeAway(there.client()), there.prefix)
     assert [state.queue for state in lists.queues()] == ["mail"]
-    assert "queue away is left out: Redis: the node is away" in caplog.text
+    assert "Redis: the node is away" in caplog.text
     assert lists.reclaim() == 1
     there.raw.srem(f"{there.prefix}queues", MAIL)
     with pytest.raises(TransportUnavailable, match="the node is away"):

@@ -247,7 +247,7 @@ def test_without_a_wait_there_is_nothing_to_confirm(there: Any) -> None:
 def test_what_is_not_safe_in_time_is_published_all_the_same(server: Server, wait: Wait) -> None:
     """No replica is there, and nothing is written to disk."""
     transport = server.another(wait)
-    with pytest.raises(NotYetSafe, match=r"replicas: 0 of 1 within 0\.01 s|WAITAOF is refused"):
+    with pytest.raises(NotYetSafe, match=r"replicas: 0 of 1 within 0\.01 s|WAITAOF"):
         transport.publish([part(1, events=3)])
     assert transport.markers(["a"]) == {"a": marker(1)}
     assert len(server.entries("a")) == 3

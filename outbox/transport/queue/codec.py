@@ -1,0 +1,135 @@
+"""Encoding of queue script arguments and parsing of their replies."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from outbox.envelope import Event
+from outbox.telemetry import tracing as otel
+from outbox.transport.types import Delivery, GroupState, JobState, Marker, QueueState, Settled, StreamState
+
+
+def split_receipt(receipt: str) -> tuple[str, str]:
+    """Split a receipt into job ID and claim token."""
+    job_id, _, token = receipt.rpartition(":")
+    return job_id, token
+
+
+def encode_outcome(settled: Settled) -> tuple[str, bytes, str]:
+    return settled.status, settled.result or b"", settled.error or ""
+
+
+def parse_deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
+    return [
+        Delivery(stream, f"{decode_text(job_id)}:{decode_text(token)}", _wire_fields(fields), count)
+        for job_id, token, count, fields in jobs
+    ]
+
+
+def _wire_fields(fields: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Return the fields without the queue's internal ones."""
+    return {
+        name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")
+    }  # fmt: skip
+
+
+def decode_text(value: bytes) -> str:
+    return value.decode(errors="backslashreplace")
+
+
+def _instant(value: bytes | None) -> datetime | None:
+    """Parse Unix time in milliseconds. Return None for a missing or invalid value."""
+    try:
+        return datetime.fromtimestamp(float(value or 0) / 1000, UTC) if value and float(value) > 0 else None
+    except (ValueError, OverflowError, OSError):
+        return None
+
+
+def parse_job_state(queue: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
+    own = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
+    wired = _wire_fields(fields)
+    priority = wired.get(b"priority", b"normal").decode(errors="replace")
+    error = own.get(b":error")
+    return JobState(
+        queue,
+        uuid.UUID(decode_text(job_id)),
+        decode_text(own[b":status"]),
+        _instant(own.get(b":since")),
+        _instant(own.get(b":added")),
+        _instant(own.get(b":due")),
+        priority if priority in ("high", "low") else "normal",
+        int(own.get(b":count", 0)),
+        decode_text(own[b":by"]) if b":by" in own else None,
+        _instant(deadline),
+        own.get(b":result"),
+        None if error is None else decode_text(error),
+        wired,
+    )
+
+
+def parse_stream_state(
+    outstanding: int,
+    missing: int,
+    text: bytes,
+    group: bytes,
+    running: int,
+    oldest: bytes,
+    lowest: bytes,
+    undelivered: int,
+    idle_ms: bytes,
+    *more: Any,
+) -> StreamState:
+    marker = Marker.parse(text.decode())
+    newest = marker.seq if marker else 0
+    acked = min(newest, int(float(lowest)) - 1) if lowest else newest
+    return StreamState(
+        outstanding,
+        missing,
+        0,
+        [
+            GroupState(
+                group.decode(errors="backslashreplace"),
+                running,
+                oldest.decode() or None,
+                acked if not missing else None,
+                newest,
+                undelivered,
+                float(idle_ms) / 1000 if idle_ms != b"-1" else None,
+                marker.label if marker else "",
+                more[4],
+            )
+        ]
+        if group
+        else [],
+        marker,
+    )
+
+
+def parse_queue_state(queue: str, state: Sequence[Any]) -> QueueState:
+    group, running = state[3:5]
+    high, normal, low, delayed, orphaned, oldest, due, ended, now = state[9:]
+    counts = {"ready": high + normal + low, "delayed": delayed, "running": running}
+    counts |= {decode_text(status): number for status, number in zip(ended[::2], ended[1::2], strict=True)}
+    waits = max(0.0, (float(now) - float(oldest)) / 1000) if oldest else None
+    ready = {"high": high, "normal": normal, "low": low}
+    return QueueState(queue, counts, orphaned, waits, _instant(due), decode_text(group) or None, ready)
+
+
+def job_row(job: Event) -> tuple[Any, ...]:
+    """Convert a job to the row format that the relay reads (`outbox.envelope.ROW`)."""
+    headers = dict(otel.joined(getattr(job, "all_headers", job.headers), otel.current()))
+    return (
+        job.data,
+        str(job.id),
+        job.type,
+        job.key,
+        None if job.version is None else str(job.version),
+        job.content_type,
+        None if job.time is None else job.time.isoformat(),
+        job.source,
+        json.dumps(headers) if headers else None,
+    )

@@ -1,0 +1,49 @@
+"""Reply parsing shared by streams and queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from outbox.errors import (
+    GroupLost,
+    StreamUnusable,
+    TransportError,
+)
+from outbox.transport.redis.servers import Server, answer
+
+
+def is_too_old(version: str) -> bool:
+    """Return whether the version is below Redis 7.0. No Valkey version is."""
+    major = version.partition(".")[0]
+    return major.isdigit() and int(major) < 7
+
+
+def query_optional(server: Server, *command: Any) -> Any:
+    """Return the reply, or None if the command is unsupported or denied."""
+    try:
+        return answer(server, "", command)
+    except StreamUnusable:
+        return None
+
+
+def parse_info(reply: bytes) -> dict[str, str]:
+    """Parse an INFO reply, which can contain paths in any encoding."""
+    pairs = (line.partition(":") for line in reply.decode(errors="replace").splitlines() if not line.startswith("#"))
+    return {name: value for name, colon, value in pairs if colon}
+
+
+def parse_pairs(reply: Any) -> dict[str, Any]:
+    """Convert a RESP2 or RESP3 name/value reply to a dictionary, empty for None."""
+    pairs = reply.items() if isinstance(reply, dict) else zip((reply or ())[::2], (reply or ())[1::2], strict=True)
+    return {name.decode(): value.decode() if isinstance(value, bytes) else value for name, value in pairs}
+
+
+def raise_unless_recoverable(replies: Iterable[Any]) -> None:
+    """Raise errors from pending-list commands, except harmless ones.
+
+    A lost group or stream has no pending list. Entries on an unavailable node are later claimed and deduplicated.
+    """
+    for reply in replies:
+        if isinstance(reply, TransportError) and not isinstance(reply, GroupLost | StreamUnusable):
+            raise reply

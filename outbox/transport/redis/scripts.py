@@ -1,0 +1,53 @@
+"""Lua script loading and event serialization for the publish scripts."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+
+import msgspec
+
+from outbox.envelope import Run
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """A Lua script and the SHA-1 that identifies it on the server."""
+
+    text: str
+    sha: str
+
+    @classmethod
+    def of(cls, *names: str, flags: str = "") -> Script:
+        """Concatenate the named Lua files of this package, with optional Redis 7.0 script flags."""
+        text = (f"#!lua flags={flags}\n" if flags else "") + "".join(
+            (files("outbox.transport") / f"{name}.lua").read_text() for name in names
+        )
+        return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
+
+
+class PreparedRuns(list[Run]):
+    """Runs with their cached serialization."""
+
+    def __init__(self, runs: Sequence[Run], packed: bytes) -> None:
+        super().__init__(runs)
+        self.packed = packed
+
+
+_pack = msgspec.msgpack.Encoder().encode
+
+
+def packed(runs: Sequence[Run]) -> bytes:
+    """Serialize runs for the script. Redis cannot decode msgpack's binary type, so all payloads are strings."""
+    if isinstance(runs, PreparedRuns):
+        return runs.packed
+    return _pack([(run.names, _strings(run.columns[0]), *run.columns[1:]) for run in runs])
+
+
+def _strings(payloads: Sequence[bytes]) -> Sequence[str | msgspec.Raw]:
+    try:
+        return list(map(bytes.decode, payloads))
+    except UnicodeDecodeError:  # encode as str32 directly, with a four-byte length
+        return [msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data)) for data in payloads]
