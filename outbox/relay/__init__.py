@@ -155,7 +155,7 @@ class Relay:
         self._ahead = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._connection: Connection | None = None
         self._process_id = 0  # the process that opened the connection
-        self._outbox = ""  # see `Store.identity`
+        self._outbox = ""  # see `EpochQueries.identity`
         self._epoch = 1
         self._seq = 0
         self._window = Window(BEGINNING, BEGINNING, 0, False)
@@ -323,16 +323,16 @@ class Relay:
             location = moves.locate(connection, self._store.schema)
         if location.moved:
             raise AlreadySealed("rows of another cluster are still being copied into the outbox")
-        self._store.pin(location)
-        followed = self._store.follow_timeline(connection)
-        self._epoch, self._outbox = self._store.epoch(connection), self._store.identity(connection)
+        self._store.statements.pin(location)
+        followed = self._store.epochs.follow_timeline(connection)
+        self._epoch, self._outbox = self._store.epochs.current(connection), self._store.epochs.identity(connection)
         if followed:
             _log.warning(
                 "PostgreSQL is on another timeline than before (a stand-by was promoted, or it was restored to a point in "
                 "time): epoch %d begins, and relays that are left at the old server publish nothing more",
                 self._epoch, extra={"action": "epoch_opened", "epoch": self._epoch},
             )  # fmt: skip
-        newest = self._store.newest(connection)
+        newest = self._store.batches.newest(connection)
         self._seq = newest.seq if newest else 0
         self._window = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
         self._streams.load(connection)
@@ -343,7 +343,7 @@ class Relay:
     def _make_partitions(self, connection: Connection) -> None:
         self._partitions_due = time.monotonic() + _PARTITION_SECONDS
         try:
-            made = self._store.make_partitions(
+            made = self._store.partitions.create(
                 connection, self._settings.partition_rows, self._settings.partitions_ahead
             )
             if made:
@@ -359,7 +359,7 @@ class Relay:
     def _adopt(self, connection: Connection) -> None:
         self._pulse.into("the adoption of a restored outbox", _ADOPTION_SECONDS)
         try:
-            moves.adopt(connection, self._store.schema, self._store.timeline(connection))
+            moves.adopt(connection, self._store.schema, self._store.epochs.timeline(connection))
         finally:
             self._pulse.out()
 
@@ -376,11 +376,11 @@ class Relay:
         """Read the next page of the outbox and seal it; None if nothing is new."""
         connection, settings = self._connect(), self._settings
         if self._window.open:
-            rows, done = self._store.page(connection, self._window, self._batch_rows, settings.batch_bytes)
+            rows, done = self._store.windows.page(connection, self._window, self._batch_rows, settings.batch_bytes)
             if not rows:  # the previous batch ended exactly at the end of the window
                 self._window = replace(self._window, prev=self._window.snap, open=False)
         if not self._window.open:
-            self._window, rows, done = self._store.look(
+            self._window, rows, done = self._store.windows.poll(
                 connection, self._window, self._batch_rows, settings.batch_bytes
             )
         if not rows:
@@ -395,7 +395,7 @@ class Relay:
             seq=self._seq + 1, token="", epoch=self._epoch, prev=window.prev, snap=window.snap,
             after=window.after, last=rows[-1][POSITION], done=done, events=len(rows),
         )  # fmt: skip
-        batch = self._store.seal(connection, batch, parts)
+        batch = self._store.batches.seal(connection, batch, parts)
         self._seq, self._window = batch.seq, batch.rest
         self._observe(Sealed(batch.seq, batch.events, len(parts)))
         # Encode here, concurrently with publishing the previous batch.
@@ -500,12 +500,12 @@ class Relay:
             after = self._after(connection, name, found)
         self._observe(StreamBehind(name, after))
         while True:
-            batches = self._store.batches_after(connection, name, after, 32)
+            batches = self._store.batches.of_stream(connection, name, after, 32)
             if not batches:
                 break
             for batch, share in batches:
                 began = time.monotonic()
-                rows = self._store.read_again(connection, batch, topic_of(name))
+                rows = self._store.windows.read_batch(connection, batch, topic_of(name))
                 rows = _by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
                 marker = self._marker(batch)
                 part = self._part(share, found, marker, wire(rows, marker.label))
@@ -603,13 +603,13 @@ class Relay:
         connection = self._connect()
         for name, marker in found.items():
             if marker.epoch > self._epoch:
-                self._epoch = self._store.epoch(connection)
+                self._epoch = self._store.epochs.current(connection)
             if marker.epoch > self._epoch:
                 raise StaleRelay(name, marker.epoch, self._epoch)
         for name, marker in found.items():
             if marker.epoch == self._epoch and not self._knows(connection, name, marker):
-                self._store.open_epoch(connection, self._epoch + 1)
-                self._epoch = self._store.epoch(connection)
+                self._store.epochs.open(connection, self._epoch + 1)
+                self._epoch = self._store.epochs.current(connection)
                 _log.error(
                     "stream %s has batch %d, which this database does not know (restored, or failed over to a stand-by that "
                     "was behind): epoch %d begins, and what is not acknowledged is published again",
@@ -622,9 +622,9 @@ class Relay:
         stream = self._streams[name]
         if (marker.seq, marker.token) == (stream.seq, stream.token):
             return True
-        if self._store.token(connection, marker.seq) == marker.token:
+        if self._store.batches.token(connection, marker.seq) == marker.token:
             return True
-        oldest = self._store.oldest_seq(connection)
+        oldest = self._store.batches.oldest_seq(connection)
         return oldest is not None and marker.seq < oldest
 
     def _report_lost(self, connection: Connection, name: str, found: Marker) -> None:
@@ -639,7 +639,7 @@ class Relay:
             published = self._transport.ids_after(name, self._streams[name].needed, _LOOKED_AT)
             if not self._too_large:
                 with reading(connection, _LOOKING_SECONDS):
-                    known = self._store.known(connection, published)
+                    known = self._store.events.existing_ids(connection, published)
                 lost = [str(event_id) for event_id in published if event_id not in known]
         except TransportUnavailable:
             raise
@@ -735,7 +735,7 @@ class Relay:
         seq = min((stream.settled for stream in self._streams.values()), default=float("inf"))
         if seq >= self._seq:
             settled, before = self._window, self._seq
-        elif batch := self._store.batch_up_to(connection, int(seq)):
+        elif batch := self._store.batches.up_to(connection, int(seq)):
             settled, before = batch.rest, batch.seq
         else:
             return
@@ -784,7 +784,7 @@ class Relay:
             )
             self._process_id = os.getpid()
             if self._connection.prepare_threshold is not None:
-                self._store.plan_once(self._connection)
+                self._store.windows.force_generic_plans(self._connection)
             schemas.check_revision(self._connection, "outbox", self._settings.schema_name)
         return self._connection
 

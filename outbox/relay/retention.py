@@ -37,7 +37,7 @@ def drop_old(store: Store, connection: Connection, settled: Window, before: int,
             acknowledged by all groups that need it.
     """
     partitions = []
-    while name := store.drop_partition(connection, settled, keep_seconds):
+    while name := store.retention.drop_partition(connection, settled, keep_seconds):
         partitions.append(name)
-    rows = store.delete_from_default(connection, settled, keep_seconds, _LIMIT)
-    return Dropped(partitions, rows, store.delete_batches(connection, before, keep_seconds, _LIMIT))
+    rows = store.retention.delete_from_default(connection, settled, keep_seconds, _LIMIT)
+    return Dropped(partitions, rows, store.retention.delete_batches(connection, before, keep_seconds, _LIMIT))

@@ -102,7 +102,7 @@ class Streams(dict[str, Stream]):
             SettingsError: A topic's lane count has changed. Consumers would miss the entries in the old lanes, and a
                 key would span two lanes.
         """
-        heads = self._store.heads(connection)
+        heads = self._store.batches.heads(connection)
         for head in heads:
             self._check_lanes(head)
         known = dict(self)
@@ -127,13 +127,13 @@ class Streams(dict[str, Stream]):
         """Load every group's progress."""
         for stream in self.values():
             stream.acked = {}
-        for group in self._store.groups(connection):
+        for group in self._store.groups.all(connection):
             if group.stream in self:
                 self[group.stream].acked[group.name] = group.acked
 
     def load_pauses(self, connection: Connection) -> None:
         """Adopt the pauses stored by any relay. Call `write_pauses` first to preserve local changes."""
-        written = self._store.pauses(connection)
+        written = self._store.pauses.all(connection)
         for name, stream in self.items():
             self._set_pause(name, stream, written[name].reason if name in written else None)
         self._memory_full = any(stream.paused == "memory" for stream in self.values())
@@ -141,7 +141,7 @@ class Streams(dict[str, Stream]):
     def write_pauses(self, connection: Connection) -> None:
         """Persist pending pause changes, if any."""
         if self._unwritten:
-            self._store.write_pauses(connection, self._unwritten)
+            self._store.pauses.save(connection, self._unwritten)
             self._unwritten = {}
 
     def leave_age(self, connection: Connection, outbox: str) -> list[str]:
@@ -158,12 +158,12 @@ class Streams(dict[str, Stream]):
             The stream names.
         """
         self._declared = {}
-        for group in self._store.groups(connection):
+        for group in self._store.groups.all(connection):
             self._declared.setdefault(group.stream, []).append(group.name)
         owners = self._transport.owners(sorted({*self, *self._declared}))
         streams = [name for name, owner in owners.items() if not _is_other(owner, outbox)]
         keep, stays = self._settings.retention_seconds, math.ceil(self._settings.stream_keep_seconds)
-        oldest = self._store.oldest(connection) - stays
+        oldest = self._store.retention.oldest_event_time(connection) - stays
         for trimmed in (True, False):
             some = [name for name in streams if self._trimmed.get(name, False) == trimmed]
             self._transport.leave(some, keep, oldest if trimmed else None, stays)
@@ -207,7 +207,7 @@ class Streams(dict[str, Stream]):
         keep = 0 if stream.paused else self._settings.stream_keep_seconds
         state = self._look(name, list(stream.acked), keep)
         if state.missing:  # recount only entries still needed; a stream's batch numbers have gaps
-            following = self._store.batches_after(connection, name, stream.needed, 1)
+            following = self._store.batches.of_stream(connection, name, stream.needed, 1)
             needed = following[0][0].seq - 1 if following else stream.seq
             state = self._look(name, list(stream.acked), keep, needed)
         stream.length, stream.inspected = state.length, True
@@ -223,10 +223,10 @@ class Streams(dict[str, Stream]):
         if time.monotonic() >= stream.written_until or any(
             group.acked > stream.acked.get(group.name, -1) for group in seen
         ):
-            self._store.see_groups(connection, seen)
+            self._store.groups.save(connection, seen)
             stream.written_until = time.monotonic() + _SEEN_SECONDS
         if lagging := _lagging(state):  # harmless while the outbox retains every entry that they need
-            oldest = self._store.oldest_seq(connection) or 0
+            oldest = self._store.batches.oldest_seq(connection) or 0
             self._trimmed[name] &= all(group.basis in ours and (group.acked or 0) + 1 >= oldest for group in lagging)
         return state.missing
 
@@ -234,7 +234,7 @@ class Streams(dict[str, Stream]):
         """Return the batch labels of this outbox. A restored copy or an external client may reuse the numbers."""
         newest = Marker(0, stream.seq, stream.token).label
         others = {label for label in labels if label != newest and batch_number(label) is not None}
-        return self._store.ours(connection, others) | {newest}
+        return self._store.batches.known_labels(connection, others) | {newest}
 
     # --- back-pressure ---
 
@@ -267,7 +267,7 @@ class Streams(dict[str, Stream]):
             limit -= limit // 10
         long = stream.length > limit
         if long and stream.acked and stream.marker:  # exclude entries that are acknowledged but not yet trimmed
-            long = self._store.events_between(connection, name, stream.needed, stream.marker.seq) > limit
+            long = self._store.batches.events_between(connection, name, stream.needed, stream.marker.seq) > limit
         self._pause(name, stream, "length" if long else None)
 
     def _pause(self, name: str, stream: Stream, reason: str | None) -> None:
@@ -296,7 +296,7 @@ def own_markers(
     """Replace the markers of streams owned by another outbox with errors.
 
     Args:
-        outbox: This outbox's `Store.identity`.
+        outbox: This outbox's `EpochQueries.identity`.
     """
     owners = transport.owners([name for name, found in markers.items() if isinstance(found, Marker)])
     errors = {name: owner for name, owner in owners.items() if isinstance(owner, TransportError)}

@@ -54,7 +54,8 @@ _LOCATE: Final = """
            )
            -- An event whose transaction has not finished here: the only evidence if no batch was copied.
            OR NOT coalesce(
-               pg_visible_in_snapshot((SELECT xid FROM {outbox} ORDER BY xid DESC LIMIT 1), pg_current_snapshot()), true)
+               pg_visible_in_snapshot((SELECT xid FROM {outbox} ORDER BY xid DESC LIMIT 1), pg_current_snapshot()),
+               true)
 """
 
 # Plain SQL has no RAISE, and a function would need a new grant, so the error comes from a failing cast.

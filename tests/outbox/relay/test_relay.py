@@ -434,7 +434,7 @@ def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
 
 def test_one_epoch_for_a_timeline_however_many_relays_see_it(bench: RelayHarness) -> None:
     store = Store()
-    assert not store.follow_timeline(bench.db)
+    assert not store.epochs.follow_timeline(bench.db)
     bench.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
     relays = [bench.relay() for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
@@ -450,12 +450,12 @@ def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(bench: RelayHar
     try:
         bench.db.execute("REVOKE EXECUTE ON FUNCTION pg_catalog.pg_walfile_name(pg_lsn) FROM PUBLIC")
         bench.db.execute(f"SET ROLE {role}")
-        assert Store.timeline(bench.db) is None
-        assert not Store().follow_timeline(bench.db)
-        Store().open_epoch(bench.db, 2)
+        assert Store().epochs.timeline(bench.db) is None
+        assert not Store().epochs.follow_timeline(bench.db)
+        Store().epochs.open(bench.db, 2)
         bench.db.execute("RESET ROLE")
         assert bench.one("SELECT epoch, timeline FROM public.outbox_epoch ORDER BY epoch DESC LIMIT 1") == (2, None)
-        assert Store().follow_timeline(bench.db), "it says so again, and nobody knows what was in between"
+        assert Store().epochs.follow_timeline(bench.db), "it says so again, and nobody knows what was in between"
     finally:
         bench.db.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
 
@@ -522,7 +522,7 @@ def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing
             connection.execute("SELECT pg_sleep(60)")
             return set()
 
-        monkeypatch.setattr(relay._store, "known", known)
+        monkeypatch.setattr(relay._store.events, "existing_ids", known)
         drain(relay)
         assert time.monotonic() - looked[0] < 30
         assert set(ids) <= {*restored.ids(), *restored.ids("other")}
@@ -660,7 +660,7 @@ def test_o_57_idle_polls_use_the_indexes(bench: RelayHarness) -> None:
     bench.db.execute("ANALYZE public.outbox")
     connection, store = bench.connect(autocommit=True), Store()
     assert drain(relay).published == 300_000
-    newest = store.newest(connection)
+    newest = store.batches.newest(connection)
     assert newest is not None
     window = Window(prev=newest.snap, snap=newest.snap, after=newest.last, open=False)
 
@@ -678,13 +678,13 @@ def test_o_57_idle_polls_use_the_indexes(bench: RelayHarness) -> None:
             "WHERE relname ~ '^outbox'"
         )
 
-    store.advance(connection, window)
+    store.windows.advance(connection, window)
     # What filling and draining did is counted first, so that only the polls are counted after.
     flush_statistics(relay._connection)  # type: ignore[union-attr]
     before, blocks = scans(), buffers()
     polls = 20
     for _ in range(polls):
-        window = store.advance(connection, window)
+        window = store.windows.advance(connection, window)
         assert not window.open
     assert buffers() - blocks < 50 * polls
     assert scans() == before
@@ -908,7 +908,7 @@ def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(bench: RelayHarness
     first = bench.relay()
     bench.write()
     drain(first)
-    Store().open_epoch(bench.db, 2)
+    Store().epochs.open(bench.db, 2)
     drain(bench.relay())
     first._check_due = 0
     assert first.run_once() == Counts()
@@ -941,7 +941,7 @@ def test_a_marker_never_says_more_than_the_stream_holds(bench: RelayHarness) -> 
     bench.write(3)
     drain(relay)
     marker = bench.transport().markers([TOPIC])[TOPIC]
-    newest = Store().newest(bench.db)
+    newest = Store().batches.newest(bench.db)
     assert newest is not None
     assert marker == Marker(1, newest.seq, newest.token)
 

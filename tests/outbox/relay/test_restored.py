@@ -91,7 +91,7 @@ class Place:
     def extra(self, outbox: RelayHarness) -> set[str]:
         """What `consumer reconcile` finds applied and not recorded."""
         with outbox.connect() as recorded, self.consumer.connect() as processed:
-            now = Store().now(recorded)
+            now = Store().events.now(recorded)
             since = now - timedelta(days=1)
             return {str(i) for i in reconcile(ledger, recorded, processed, since=since, now=now).extra}
 

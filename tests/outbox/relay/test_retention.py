@@ -27,7 +27,7 @@ OLD = 3600.0
 @pytest.fixture
 def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, redis_url, prefix) as made:
-        assert Store().make_partitions(made.db, 1000, 3) == 4
+        assert Store().partitions.create(made.db, 1000, 3) == 4
         yield made
 
 
@@ -254,7 +254,7 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
     """Three quarters of them in partitions, the others in the default one. A write may take a second and not the case's 100 ms:
     the cleaners share this process and its processors with the producer."""
     with RelayHarness(database_url, redis_url, prefix) as bench, ExitStack() as stack:
-        assert Store().make_partitions(bench.db, 250_000, 2) == 3
+        assert Store().partitions.create(bench.db, 250_000, 2) == 3
         bench.db.execute("""
             INSERT INTO public.outbox (position, event_id, topic, type, data, created_at) OVERRIDING SYSTEM VALUE
             SELECT i, gen_random_uuid(), 'old', 't', '1', now() - interval '1 day' FROM generate_series(0, 999999) i
@@ -263,7 +263,7 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
         snap = bench.one("SELECT pg_current_snapshot()::text")
         store, settled = Store(), Window(snap, snap, 0, False)
         batch = Batch(1, "", 1, BEGINNING, snap, 0, 999_999, True, 1_000_000)  # sealed, and in no stream
-        store.seal(bench.db, batch, [])
+        store.batches.seal(bench.db, batch, [])
         relay = bench.relay(partition_rows=250_000)
         threads = [threading.Thread(target=relay.run)]
         stack.callback(lambda: [thread.join(30) for thread in threads])

@@ -23,7 +23,7 @@ from outbox.operations import drop_group, opened, status
 from outbox.operations.replay import Selection, replay
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts
-from outbox.store import Store
+from outbox.store.groups import GroupQueries
 from outbox.telemetry import Measurement, StreamBehind, StreamPaused, Trimmed
 from outbox.transport import Marker, StreamTransport
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -641,9 +641,9 @@ def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
     bench: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All of their batches are dropped, and their groups are declared still: each is trimmed without reading all groups."""
-    groups, calls = Store.groups, list[int]()
+    groups, calls = GroupQueries.all, list[int]()
 
-    def counted(self: Store, connection: Any) -> Any:
+    def counted(self: GroupQueries, connection: Any) -> Any:
         calls.append(1)
         return groups(self, connection)
 
@@ -661,7 +661,7 @@ def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
         relay.close()
         return len(calls)
 
-    monkeypatch.setattr(Store, "groups", counted)
+    monkeypatch.setattr(GroupQueries, "all", counted)
     assert turn(2) == turn(40)
 
 

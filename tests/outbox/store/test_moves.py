@@ -318,10 +318,10 @@ def test_two_relays_adopt_once(move: Move, caplog: pytest.LogCaptureFixture) -> 
 @pytest.mark.parametrize("change", ["another server", "rewritten in place", "adopted by another relay"])
 def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: str) -> None:
     store, bench = Store(), move.old
-    store.make_partitions(bench.db, rows=2, ahead=2)
+    store.partitions.create(bench.db, rows=2, ahead=2)
     move.publish()
-    store.pin(moves.locate(bench.db, "public"))
-    last = store.newest(bench.db)
+    store.statements.pin(moves.locate(bench.db, "public"))
+    last = store.batches.newest(bench.db)
     assert last is not None
     if change == "another server":
         move.restore()
@@ -333,20 +333,20 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
         drain(bench.relay(batch_rows=2))  # reaches the same batch number
     events, following = bench.outbox(), Batch(last.seq + 1, "", 1, last.snap, last.snap, 5, 6, True, 1)
     calls: list[tuple[Any, ...]] = [
-        (store.advance, last.rest),
-        (store.look, last.rest, 10, 1000),
-        (store.page, Window(BEGINNING, last.snap, 100, True), 10, 1000),
-        (store.read_again, last, TOPIC),
-        (store.seal, following, []),
-        (store.newest,),
-        (store.heads,),
-        (store.groups,),
-        (store.token, 100),
-        (store.batches_after, TOPIC, 100, 1),
-        (store.see_groups, [Group(TOPIC, "ledger", last.seq)]),
-        (store.drop_partition, last.rest, 0),
-        (store.delete_from_default, last.rest, 0, 100),
-        (store.delete_batches, last.seq, 0, 100),
+        (store.windows.advance, last.rest),
+        (store.windows.poll, last.rest, 10, 1000),
+        (store.windows.page, Window(BEGINNING, last.snap, 100, True), 10, 1000),
+        (store.windows.read_batch, last, TOPIC),
+        (store.batches.seal, following, []),
+        (store.batches.newest,),
+        (store.batches.heads,),
+        (store.groups.all,),
+        (store.batches.token, 100),
+        (store.batches.of_stream, TOPIC, 100, 1),
+        (store.groups.save, [Group(TOPIC, "ledger", last.seq)]),
+        (store.retention.drop_partition, last.rest, 0),
+        (store.retention.delete_from_default, last.rest, 0, 100),
+        (store.retention.delete_batches, last.seq, 0, 100),
     ]
     for method, *arguments in calls:
         with pytest.raises(AlreadySealed, match="has changed"), moves.fenced():

@@ -39,7 +39,7 @@ class Reader:
         self.connection, self.store = bench.connect(autocommit=True), Store()
         self.rows, self.size_bytes, self.window = rows, size_bytes, START
         self.batches: list[tuple[Batch, list[str]]] = []
-        self.store.plan_once(self.connection)  # as the relay
+        self.store.windows.force_generic_plans(self.connection)  # as the relay
 
     def read(self) -> list[str]:
         """Ids of everything new."""
@@ -49,9 +49,11 @@ class Reader:
         pages = []
         while True:
             if self.window.open:
-                rows, done = self.store.page(self.connection, self.window, self.rows, self.size_bytes)
+                rows, done = self.store.windows.page(self.connection, self.window, self.rows, self.size_bytes)
             else:
-                self.window, rows, done = self.store.look(self.connection, self.window, self.rows, self.size_bytes)
+                self.window, rows, done = self.store.windows.poll(
+                    self.connection, self.window, self.rows, self.size_bytes
+                )
                 if not self.window.open:
                     return pages
             window = self.window
@@ -70,7 +72,7 @@ class Reader:
     def check_again(self) -> None:
         """Every batch reads as it did the first time."""
         for batch, ids in self.batches:
-            assert [row[EVENT_ID] for row in self.store.read_again(self.connection, batch, TOPIC)] == ids
+            assert [row[EVENT_ID] for row in self.store.windows.read_batch(self.connection, batch, TOPIC)] == ids
 
 
 class Explaining:
@@ -195,11 +197,11 @@ def test_uncommitted_bulk_rows_are_not_walked(bench: RelayHarness) -> None:
     )
     explaining = Explaining(reader.connection)
     for _ in range(3):  # the bulk's transaction is beyond what prev knows: the upper bound keeps it out
-        reader.window = reader.store.advance(explaining, reader.window)  # type: ignore[arg-type]
+        reader.window = reader.store.windows.advance(explaining, reader.window)  # type: ignore[arg-type]
     bench.write()
     assert len(reader.read()) == 1
     for _ in range(3):  # and now it is one that prev knows to be running
-        reader.window = reader.store.advance(explaining, reader.window)  # type: ignore[arg-type]
+        reader.window = reader.store.windows.advance(explaining, reader.window)  # type: ignore[arg-type]
     # Once it may be: when a later transaction of anybody in the whole server has ended meanwhile.
     assert sorted(explaining.buffers)[-2] < 20, explaining.buffers
     bulk.commit()
@@ -270,7 +272,7 @@ def test_late_and_early_transactions_come_in_order_of_their_positions(bench: Rel
 
 
 def test_plans_use_indexes_as_long_as_the_session_lasts(bench: RelayHarness) -> None:
-    Store().plan_once(bench.db)
+    Store().windows.force_generic_plans(bench.db)
     settings = [bench.one(f"SHOW {name}") for name in ("plan_cache_mode", "enable_seqscan", "enable_sort", "jit")]
     assert settings == ["force_generic_plan", "off", "off", "off"]
 
@@ -278,36 +280,36 @@ def test_plans_use_indexes_as_long_as_the_session_lasts(bench: RelayHarness) -> 
 def test_of_two_that_seal_one_number_the_second_is_refused(bench: RelayHarness) -> None:
     bench.write(2)
     store, first, second = Store(), bench.connect(autocommit=True), bench.connect(autocommit=True)
-    window = store.advance(first, START)
+    window = store.windows.advance(first, START)
     batch = Batch(1, "", 1, window.prev, window.snap, window.after, window.after + 2, True, 2)
-    sealed = store.seal(first, batch, [StreamPart(TOPIC, 1, 2)])
+    sealed = store.batches.seal(first, batch, [StreamPart(TOPIC, 1, 2)])
     with pytest.raises(AlreadySealed):
-        store.seal(second, batch, [StreamPart("other", 1, 2)])
-    assert store.newest(second) == sealed
-    assert store.token(second, 1) == sealed.token
-    assert [head.stream for head in store.heads(second)] == [TOPIC]  # nothing of the refused one
+        store.batches.seal(second, batch, [StreamPart("other", 1, 2)])
+    assert store.batches.newest(second) == sealed
+    assert store.batches.token(second, 1) == sealed.token
+    assert [head.stream for head in store.batches.heads(second)] == [TOPIC]  # nothing of the refused one
 
 
 @pytest.mark.parametrize("stale", [1, 2])
 def test_a_number_that_retention_has_deleted_is_not_sealed_again(bench: RelayHarness, stale: int) -> None:
     """By a relay that was frozen for as long as that: the window that it has read lies in batches that others sealed."""
     store, connection = Store(), bench.connect(autocommit=True)
-    window = store.advance(connection, START)
+    window = store.windows.advance(connection, START)
     for number in (1, 2, 3):
-        store.seal(connection, Batch(number, "", 1, window.prev, window.snap, number - 1, number, True, 1), [])
-    assert store.delete_batches(connection, 3, 0, 10) == 2
+        store.batches.seal(connection, Batch(number, "", 1, window.prev, window.snap, number - 1, number, True, 1), [])
+    assert store.retention.delete_batches(connection, 3, 0, 10) == 2
     with pytest.raises(AlreadySealed):
-        store.seal(connection, Batch(stale, "", 1, window.prev, window.snap, stale - 1, stale, True, 1), [])
-    assert store.oldest_seq(connection) == 3
+        store.batches.seal(connection, Batch(stale, "", 1, window.prev, window.snap, stale - 1, stale, True, 1), [])
+    assert store.batches.oldest_seq(connection) == 3
 
 
 def test_a_pause_lasts_since_its_reason_began(bench: RelayHarness) -> None:
     """Whoever writes it down again."""
     store, db = Store(), bench.db
-    store.write_pauses(db, {"full": "length", "fuller": "length", "well": "memory"})
+    store.pauses.save(db, {"full": "length", "fuller": "length", "well": "memory"})
     db.execute("UPDATE public.outbox_pause SET since = since - interval '1 hour'")
-    store.write_pauses(db, {"full": "length", "fuller": "memory", "well": None})
-    assert {name: (pause.reason, pause.seconds >= 3600) for name, pause in store.pauses(db).items()} == {
+    store.pauses.save(db, {"full": "length", "fuller": "memory", "well": None})
+    assert {name: (pause.reason, pause.seconds >= 3600) for name, pause in store.pauses.all(db).items()} == {
         "full": ("length", True), "fuller": ("memory", False),
     }  # fmt: skip
 
@@ -315,11 +317,11 @@ def test_a_pause_lasts_since_its_reason_began(bench: RelayHarness) -> None:
 def test_a_group_that_stands_still_is_seen_once_a_minute(bench: RelayHarness) -> None:
     store, db, group = Store(), bench.db, [Group(TOPIC, "wallet", 5)]
     seen = "SELECT seen_at > now() - interval '1 hour', acked_at > now() - interval '1 hour' FROM public.outbox_group"
-    store.see_groups(db, group)
+    store.groups.save(db, group)
     for ago, again in (("50 seconds", False), ("70 seconds", True)):
         db.execute("UPDATE public.outbox_group SET acked_at = 'epoch', seen_at = now() - %s::interval", (ago,))
         before = bench.one("SELECT seen_at FROM public.outbox_group")
-        store.see_groups(db, group)
+        store.groups.save(db, group)
         assert (bench.one("SELECT seen_at FROM public.outbox_group") > before) == again
         assert db.execute(seen).fetchall() == [(True, False)]
 
@@ -327,10 +329,10 @@ def test_a_group_that_stands_still_is_seen_once_a_minute(bench: RelayHarness) ->
 def test_a_strangers_batch_may_have_any_number(bench: RelayHarness) -> None:
     bench.write()
     bench.relay().run_once()
-    newest = Store().newest(bench.db)
+    newest = Store().batches.newest(bench.db)
     assert newest is not None
     ours = f"1:{newest.token[:8]}"
-    assert Store().ours(bench.db, [ours, "1:abcdef01", f"{2**63}:abcdef01"]) == {ours}
+    assert Store().batches.known_labels(bench.db, [ours, "1:abcdef01", f"{2**63}:abcdef01"]) == {ours}
 
 
 def test_a_range_begins_after_its_first_and_ends_with_its_last(bench: RelayHarness) -> None:
@@ -340,31 +342,35 @@ def test_a_range_begins_after_its_first_and_ends_with_its_last(bench: RelayHarne
     relay.run_once()
     bench.write(topic="other", key="B")
     relay.run_once()
-    assert [(head.stream, head.seq) for head in store.heads(db)] == [(TOPIC, 3), ("other", 4)]
-    assert [batch.seq for batch, _ in store.batches_after(db, TOPIC, 1, 9)] == [2, 3]
-    assert [batch.seq for batch, _ in store.batches_after(db, TOPIC, 0, 1)] == [1]
-    assert [store.events_between(db, TOPIC, after, last) for after, last in ((0, 4), (1, 2), (2, 2))] == [6, 2, 0]
+    assert [(head.stream, head.seq) for head in store.batches.heads(db)] == [(TOPIC, 3), ("other", 4)]
+    assert [batch.seq for batch, _ in store.batches.of_stream(db, TOPIC, 1, 9)] == [2, 3]
+    assert [batch.seq for batch, _ in store.batches.of_stream(db, TOPIC, 0, 1)] == [1]
+    assert [store.batches.events_between(db, TOPIC, after, last) for after, last in ((0, 4), (1, 2), (2, 2))] == [
+        6,
+        2,
+        0,
+    ]
     parts = [(TOPIC, 0, 4), (TOPIC, 1, 2), ("other", 0, 4), ("other", 0, 3)]
-    assert [(events, sealed is None) for events, sealed in store.shares(db, parts).values()] == [
+    assert [(events, sealed is None) for events, sealed in store.batches.range_totals(db, parts).values()] == [
         (6, False), (2, False), (1, False), (0, True),
     ]  # fmt: skip
 
     rows = db.execute("SELECT position, event_id, created_at FROM public.outbox ORDER BY position").fetchall()
     (first, *_), (second, event_id, _), *_, (last, _, recorded_at) = rows
-    assert store.positions(db) == (first, last)
-    assert [store.find(db, event_id, *each) is not None for each in ((0, last), (first, second), (second, last))] == [
+    assert store.events.positions(db) == (first, last)
+    assert [store.events.find(db, event_id, *each) is not None for each in ((0, last), (first, second), (second, last))] == [
         True, True, False,
     ]  # fmt: skip
     newest = [
-        store.newest_events(db, *which, 0, last, 2)
+        store.events.newest(db, *which, 0, last, 2)
         for which in ((None, None), (TOPIC, None), (None, "B"), (TOPIC, "B"))
     ]
     assert [[str(row.id) for row in some] for some in newest] == [
         [str(rows[-1][1]), ids[-1]], [ids[-1], ids[-2]], [str(rows[-1][1])], [],
     ]  # fmt: skip
-    assert [row.position for row in store.newest_events(db, None, None, first, second, 9)] == [second]
-    assert store.position_at(db, recorded_at) == last
-    assert store.position_at(db, rows[0][2]) == first
+    assert [row.position for row in store.events.newest(db, None, None, first, second, 9)] == [second]
+    assert store.events.position_at(db, recorded_at) == last
+    assert store.events.position_at(db, rows[0][2]) == first
 
 
 # --- partitions ---
@@ -379,7 +385,7 @@ def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(bench: Rela
     reader = Reader(bench)
     reader.read()
     rows = bench.one("SELECT array_agg((position, xid::text, event_id)::text ORDER BY position) FROM public.outbox")
-    assert Store().make_partitions(bench.db, 20, 2) == 4
+    assert Store().partitions.create(bench.db, 20, 2) == 4
     assert partitions(bench) == ["outbox_0_20", "outbox_20_40", "outbox_40_60", "outbox_60_80"]
     assert bench.one("SELECT count(*) FROM ONLY public.outbox_default") == 0
     assert (
@@ -388,7 +394,7 @@ def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(bench: Rela
     )
     reader.check_again()
     assert reader.read() == []  # what was moved is not new
-    assert Store().make_partitions(bench.db, 20, 2) == 0
+    assert Store().partitions.create(bench.db, 20, 2) == 0
 
 
 def test_partitions_are_made_while_writers_write(bench: RelayHarness) -> None:
@@ -409,7 +415,7 @@ def test_partitions_are_made_while_writers_write(bench: RelayHarness) -> None:
         thread.start()
 
     def enough() -> bool:
-        Store().make_partitions(bench.db, 500, 1)
+        Store().partitions.create(bench.db, 500, 1)
         seen.extend(reader.read())
         return len(partitions(bench)) > 4
 
@@ -428,11 +434,11 @@ def test_partitions_are_made_while_writers_write(bench: RelayHarness) -> None:
 def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(bench: RelayHarness) -> None:
     writer = bench.connect()
     bench.write(connection=writer)
-    assert Store().make_partitions(bench.db, 10, 2) == 0
+    assert Store().partitions.create(bench.db, 10, 2) == 0
     bench.db.execute("SET statement_timeout = '2s'")
     bench.write()
     writer.commit()
-    assert Store().make_partitions(bench.db, 10, 2) == 3
+    assert Store().partitions.create(bench.db, 10, 2) == 3
 
 
 def test_a_reader_that_waits_for_the_move_of_rows_loses_none(bench: RelayHarness) -> None:
@@ -440,7 +446,7 @@ def test_a_reader_that_waits_for_the_move_of_rows_loses_none(bench: RelayHarness
     ids = bench.write(3)
     mover, reader, seen = bench.connect(), Reader(bench), []
     pid = reader.connection.info.backend_pid
-    assert Store().make_partitions(mover, 10, 1) == 2  # not committed
+    assert Store().partitions.create(mover, 10, 1) == 2  # not committed
     thread = threading.Thread(target=lambda: seen.extend(reader.read()))
     thread.start()
     eventually(lambda: bench.one("SELECT cardinality(pg_blocking_pids(%s)) > 0", pid))
@@ -461,7 +467,7 @@ def test_a_writer_that_waits_for_a_new_partition_is_not_refused(bench: RelayHarn
         except psycopg.Error as error:
             failures.append(error)
 
-    assert Store().make_partitions(mover, 10, 1) == 2  # not committed
+    assert Store().partitions.create(mover, 10, 1) == 2  # not committed
     thread = threading.Thread(target=write)
     thread.start()
     eventually(lambda: bench.one("SELECT cardinality(pg_blocking_pids(%s)) > 0", writer.info.backend_pid))
@@ -475,7 +481,7 @@ def test_a_writer_that_waits_for_a_new_partition_is_not_refused(bench: RelayHarn
 def test_relays_are_counted_by_their_schema(database_url: str, name: str) -> None:
     store, other = Store(name), Store("another")
     with schemas.connect(database_url, store.application) as connection:
-        assert store.relays(connection) == 1
+        assert store.status.relay_count(connection) == 1
         assert other.relays(connection) == 0
 
 
@@ -485,7 +491,7 @@ def test_relays_of_another_database_are_not_counted(database_url: str, empty_dat
         schemas.connect(database_url, store.application) as connection,
         schemas.connect(empty_database_url, store.application),
     ):
-        assert store.relays(connection) == 1
+        assert store.status.relay_count(connection) == 1
 
 
 def test_sizes_are_those_of_our_tables_alone(bench: RelayHarness) -> None:
@@ -500,7 +506,7 @@ def test_only_jobs_have_a_time_to_run(bench: RelayHarness) -> None:
     with bench.db.transaction():
         record(bench.db, Event(topic=TOPIC, type="opened", payload=1, headers=headers))
     with bench.db.transaction():
-        (found,) = Store().recorded(bench.db, [TOPIC], datetime(2020, 1, 1, tzinfo=UTC))
+        (found,) = Store().events.recorded(bench.db, [TOPIC], datetime(2020, 1, 1, tzinfo=UTC))
     assert found.run_at is None
 
 

@@ -1,0 +1,201 @@
+"""Seal and look up batches.
+
+Invariants:
+
+* ``outbox_batch.seq`` is unique and has no gaps. If two relays seal the same number, one fails.
+* A batch and its per-stream counts are inserted by one statement and never updated.
+* A restored database may reuse a batch number. The token distinguishes the two batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import psycopg
+
+from outbox.errors import AlreadySealed
+from outbox.store import moves
+from outbox.store.statements import Connection, Statements
+from outbox.store.windows import Batch
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPart:
+    """A stream's share of a batch."""
+
+    stream: str
+    lanes: int
+    events: int
+
+
+@dataclass(frozen=True, slots=True)
+class StreamHead:
+    """A stream's newest batch, and the topic's lane count when it was sealed."""
+
+    stream: str
+    seq: int
+    token: str
+    lanes: int
+
+
+class BatchQueries:
+    """Queries on ``outbox_batch`` and ``outbox_stream``."""
+
+    def __init__(self, statements: Statements) -> None:
+        self._sql = statements
+
+    def seal(self, connection: Connection, batch: Batch, parts: Sequence[StreamPart]) -> Batch:
+        """Durably seal a batch with its per-stream counts, and return it with its generated token.
+
+        Raises:
+            AlreadySealed: Another relay sealed this number, even if retention has since deleted that batch.
+        """
+        try:
+            row = connection.execute(
+                self._sql("""
+                WITH sealed AS (
+                    INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events, sealed_by)
+                    SELECT %s, %s, %s::pg_snapshot, %s::pg_snapshot, %s, %s, %s, %s, pg_current_xact_id()
+                    WHERE {fence} AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) = %s
+                    RETURNING seq, token
+                ), parts AS (
+                    INSERT INTO {outbox_stream} (stream, seq, lanes, events)
+                    SELECT part.stream, sealed.seq, part.lanes, part.events
+                    FROM sealed, unnest(%s::text[], %s::integer[], %s::integer[]) AS part (stream, lanes, events)
+                )
+                SELECT token::text FROM sealed
+                """),
+                (
+                    batch.seq,
+                    batch.epoch,
+                    batch.prev,
+                    batch.snap,
+                    batch.after,
+                    batch.last,
+                    batch.done,
+                    batch.events,
+                    batch.seq - 1,
+                    [p.stream for p in parts],
+                    [p.lanes for p in parts],
+                    [p.events for p in parts],
+                ),
+            ).fetchone()
+        except psycopg.errors.UniqueViolation as error:
+            raise AlreadySealed(f"batch {batch.seq} was already sealed by another relay") from error
+        if row is None:
+            raise AlreadySealed(f"batch {batch.seq} does not follow the newest batch")
+        return replace(batch, token=row[0])
+
+    def up_to(self, connection: Connection, seq: int) -> Batch | None:
+        """Return the newest batch up to `seq`. Scans outbox_batch_pkey backwards."""
+        row = connection.execute(
+            self._sql("SELECT {batch} FROM {outbox_batch} b WHERE b.seq <= %s AND {fence} ORDER BY b.seq DESC LIMIT 1"),
+            (seq,),
+        ).fetchone()
+        return Batch(*row) if row else None
+
+    def newest(self, connection: Connection) -> Batch | None:
+        """The newest sealed batch."""
+        return self.up_to(connection, 2**63 - 1)
+
+    def newest_valid(self, connection: Connection) -> Batch | None:
+        """The newest batch, or None in a moved outbox, where every event has to be sealed again."""
+        return None if moves.locate(connection, self._sql.schema).moved else self.newest(connection)
+
+    def oldest_seq(self, connection: Connection) -> int | None:
+        """Return the oldest retained batch number. Uses outbox_batch_pkey."""
+        row = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}")).fetchone()
+        assert row is not None
+        return None if row[0] is None else int(row[0])
+
+    def token(self, connection: Connection, seq: int) -> str | None:
+        """Return a batch's token, or None if the batch does not exist. Uses outbox_batch_pkey."""
+        query = self._sql("SELECT token::text FROM {outbox_batch} WHERE seq = %s AND {fence}")
+        row = connection.execute(query, (seq,)).fetchone()
+        return row[0] if row else None
+
+    def known_labels(self, connection: Connection, labels: Iterable[str]) -> set[str]:
+        """Return the labels (`Marker.label`) that match a batch of this outbox or predate its retained batches.
+
+        Uses outbox_batch_pkey.
+        """
+        pairs = [(int(seq), token) for seq, _, token in (label.partition(":") for label in labels)]
+        pairs = [(seq, token) for seq, token in pairs if seq < 2**63]
+        if not pairs:
+            return set()
+        rows = connection.execute(
+            self._sql("""
+            SELECT label.seq, label.token FROM unnest(%s::bigint[], %s::text[]) AS label (seq, token)
+            WHERE EXISTS (SELECT FROM {outbox_batch} b WHERE b.seq = label.seq AND left(b.token::text, 8) = label.token)
+                OR label.seq < (SELECT min(seq) FROM {outbox_batch})
+            """),
+            ([seq for seq, _ in pairs], [token for _, token in pairs]),
+        )
+        return {f"{seq}:{token}" for seq, token in rows}
+
+    def of_stream(self, connection: Connection, stream: str, seq: int, limit: int) -> list[tuple[Batch, StreamPart]]:
+        """Return a stream's batches after `seq`, oldest first. Uses outbox_stream_pkey and outbox_batch_pkey."""
+        rows = connection.execute(
+            self._sql("""
+            SELECT {batch}, s.stream, s.lanes, s.events
+            FROM {outbox_stream} s JOIN {outbox_batch} b USING (seq)
+            WHERE s.stream = %s AND s.seq > %s AND {fence} ORDER BY s.seq LIMIT %s
+            """),
+            (stream, seq, limit),
+        ).fetchall()
+        return [(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
+
+    def heads(self, connection: Connection) -> list[StreamHead]:
+        """Return the newest batch of every stream. Skip-scans outbox_stream_pkey."""
+        rows = connection.execute(
+            self._sql("""
+            WITH RECURSIVE streams AS (
+                (SELECT stream FROM {outbox_stream} ORDER BY stream LIMIT 1)
+                UNION ALL
+                SELECT (SELECT stream FROM {outbox_stream} s WHERE s.stream > streams.stream ORDER BY stream LIMIT 1)
+                FROM streams WHERE stream IS NOT NULL
+            )
+            SELECT streams.stream, head.seq, b.token::text, head.lanes
+            FROM streams,
+                 LATERAL (SELECT seq, lanes FROM {outbox_stream} s WHERE s.stream = streams.stream
+                          ORDER BY seq DESC LIMIT 1) head
+                 JOIN {outbox_batch} b ON b.seq = head.seq
+            WHERE streams.stream IS NOT NULL AND {fence}
+            """)
+        ).fetchall()
+        return [StreamHead(*row) for row in rows]
+
+    def events_between(self, connection: Connection, stream: str, after: int, last: int) -> int:
+        """Count the stream's events in batches (after, last]. Scans that range of outbox_stream_pkey."""
+        row = connection.execute(
+            self._sql(
+                "SELECT coalesce(sum(events), 0) FROM {outbox_stream} WHERE stream = %s AND seq > %s AND seq <= %s"
+            ),
+            (stream, after, last),
+        ).fetchone()
+        assert row is not None
+        return int(row[0])
+
+    def range_totals(
+        self, connection: Connection, parts: Collection[tuple[str, int, int]]
+    ) -> dict[tuple[str, int, int], tuple[int, float | None]]:
+        """Return the event count and age for each stream and batch range (after, last].
+
+        The age is the seconds since the first batch was sealed, or None if there is none. Scans those ranges of
+        outbox_stream_pkey and probes outbox_batch_pkey.
+        """
+        rows = connection.execute(
+            self._sql("""
+            SELECT part.stream, part.after, part.last, coalesce(share.events, 0)::bigint,
+                   extract(epoch FROM clock_timestamp() - b.sealed_at)::float8
+            FROM unnest(%s::text[], %s::bigint[], %s::bigint[]) AS part (stream, after, last)
+                 CROSS JOIN LATERAL (
+                    SELECT sum(events) AS events, min(seq) AS first FROM {outbox_stream} s
+                    WHERE s.stream = part.stream AND s.seq > part.after AND s.seq <= part.last
+                 ) share
+                 LEFT JOIN {outbox_batch} b ON b.seq = share.first
+            """),
+            ([part[0] for part in parts], [part[1] for part in parts], [part[2] for part in parts]),
+        )
+        return {(stream, after, last): (events, seconds) for stream, after, last, events, seconds in rows}

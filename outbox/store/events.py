@@ -1,0 +1,236 @@
+"""Event lookups for replay, reconciliation and tracing.
+
+All queries are read-only. There is no index on event ID, topic or key, so each query documents what it scans.
+"""
+
+from __future__ import annotations
+
+import uuid
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, LiteralString
+
+from outbox.store.batches import BatchQueries
+from outbox.store.statements import Connection, Row, Statements, fetch_rows
+
+
+@dataclass(frozen=True, slots=True)
+class Recorded:
+    """The event fields that reconciliation compares with a ledger.
+
+    Attributes:
+        run_at: A job's scheduled time as the producer wrote it, or None to run immediately.
+    """
+
+    id: uuid.UUID
+    position: int
+    type: str
+    created_at: datetime
+    run_at: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxRow:
+    """An outbox row without its payload.
+
+    Attributes:
+        xid: ID of the recording transaction.
+        run_at: See `Recorded`.
+    """
+
+    id: uuid.UUID
+    position: int
+    xid: str
+    topic: str
+    type: str
+    key: str | None
+    version: int | None
+    payload_bytes: int
+    run_at: str | None
+    recorded_at: datetime
+
+
+#: Selects the fields of `OutboxRow`.
+_OUTBOX_ROW: LiteralString = """
+    SELECT event_id, position, xid::text, topic, type, key, version, octet_length(data),
+           CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, created_at
+    FROM {outbox}"""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedBatch:
+    """A batch summary for display."""
+
+    seq: int
+    events: int
+    sealed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class SelectionSummary:
+    """A topic's selected events: their count, range of recording times and last position."""
+
+    topic: str
+    events: int
+    oldest: datetime
+    newest: datetime
+    last: int
+
+
+class EventQueries:
+    """Operator queries on outbox rows."""
+
+    def __init__(self, statements: Statements, batches: BatchQueries) -> None:
+        self._sql = statements
+        self._batches = batches
+
+    def select(self, connection: Connection, parameters: dict[str, Any]) -> list[Row]:
+        """Return up to `limit` committed rows above position `after`, ending with the row that reaches `bytes`.
+
+        Filters by `up_to_position`, `topic`, `key`, `type`, `ids`, `positions`, `since`, `until` and the batch range;
+        None matches all. Scans the primary key, because further indexes would slow writers.
+        """
+        return fetch_rows(
+            connection,
+            self._sql("""
+            SELECT data, {row}
+            FROM (
+                SELECT *, sum(octet_length(data)) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS bytes
+                FROM {outbox} WHERE {selected} ORDER BY position LIMIT %(limit)s
+            ) page
+            WHERE bytes - octet_length(data) < %(bytes)s ORDER BY position
+            """),
+            parameters,
+        )
+
+    def summarize(self, connection: Connection, parameters: dict[str, Any]) -> list[SelectionSummary]:
+        """Summarize the rows that match `select`, by topic. Scans the whole outbox above `after`."""
+        rows = connection.execute(
+            self._sql("""
+            SELECT topic, count(*), min(created_at), max(created_at), max(position) FROM {outbox} WHERE {selected}
+            GROUP BY topic ORDER BY topic
+            """),
+            parameters,
+        )
+        return [SelectionSummary(*row) for row in rows]
+
+    def now(self, connection: Connection) -> datetime:
+        """The time by the database's clock."""
+        row = connection.execute("SELECT clock_timestamp()", binary=True).fetchone()
+        assert row is not None
+        found: datetime = row[0]
+        return found
+
+    def recorded(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[Recorded]:
+        """Stream the events recorded since `since`, ordered by ID. Needs a transaction; scans and sorts the outbox."""
+        with connection.cursor(name="recorded", binary=True) as cursor:
+            cursor.itersize = 5000
+            cursor.execute(
+                self._sql("""
+                SELECT event_id, position, type, created_at,
+                       CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END FROM {outbox}
+                WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id
+                """),
+                (since, list(topics)),
+            )
+            for row in cursor:
+                yield Recorded(*row)
+
+    def existing_ids(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Return the subset of `ids` in the outbox. Scans the whole table unless `ids` is empty."""
+        if not ids:
+            return set()
+        rows = connection.execute(self._sql("SELECT event_id FROM {outbox} WHERE event_id = ANY (%s)"), (list(ids),))
+        return {event_id for (event_id,) in rows}
+
+    def retained_since(self, connection: Connection) -> datetime | None:
+        """Return the recording time of the event at the lowest position, or None if the outbox is empty.
+
+        Retention may have dropped older events. Uses the primary key.
+        """
+        query = self._sql("SELECT created_at FROM {outbox} ORDER BY position LIMIT 1")
+        row = connection.execute(query, binary=True).fetchone()
+        return row[0] if row else None
+
+    def positions(self, connection: Connection) -> tuple[int, int]:
+        """Return the lowest and highest position, or (0, 0) if empty. Two primary key probes per partition."""
+        row = connection.execute(
+            self._sql("SELECT coalesce(min(position), 0), coalesce(max(position), 0) FROM {outbox}")
+        ).fetchone()
+        assert row is not None
+        return row[0], row[1]
+
+    def position_at(self, connection: Connection, instant: datetime) -> int:
+        """Return the first position assigned at or after `instant`, by the database clock.
+
+        Positions and timestamps are assigned together and are almost in the same order, which allows a binary search
+        (about 20 primary key probes).
+        """
+        query = self._sql("SELECT created_at >= %s FROM {outbox} WHERE position >= %s ORDER BY position LIMIT 1")
+        first, last = self.positions(connection)
+
+        def is_later(position: int) -> bool:
+            row = connection.execute(query, (instant, position)).fetchone()
+            return row is None or bool(row[0])
+
+        return first + bisect_left(range(first, last + 1), True, key=is_later)
+
+    def find(self, connection: Connection, event_id: uuid.UUID, after: int, last: int) -> OutboxRow | None:
+        """Return the first row with this ID at positions (after, last]. Scans that primary key range."""
+        with connection.cursor(binary=True) as cursor:
+            row = cursor.execute(
+                self._sql(
+                    f"{_OUTBOX_ROW} WHERE position > %s AND position <= %s AND event_id = %s ORDER BY position LIMIT 1"
+                ),
+                (after, last, event_id),
+            ).fetchone()
+        return OutboxRow(*row) if row else None
+
+    def newest(
+        self, connection: Connection, topic: str | None, key: str | None, after: int, last: int, limit: int
+    ) -> list[OutboxRow]:
+        """Return events by topic, key or both at positions (after, last], newest first. Scans the primary key."""
+        query = self._sql(f"""
+            {_OUTBOX_ROW} WHERE position > %(after)s AND position <= %(last)s
+                     AND (%(topic)s::text IS NULL OR topic = %(topic)s)
+                     AND (%(key)s::text IS NULL OR key = %(key)s)
+            ORDER BY position DESC LIMIT %(limit)s
+        """)
+        values = {"after": after, "last": last, "topic": topic, "key": key, "limit": limit}
+        with connection.cursor(binary=True) as cursor:
+            return [OutboxRow(*row) for row in cursor.execute(query, values)]
+
+    def payload(self, connection: Connection, position: int) -> bytes | None:
+        """The payload of the event at a position. Uses the primary key."""
+        query = self._sql("SELECT data FROM {outbox} WHERE position = %s")
+        row = connection.execute(query, (position,), binary=True).fetchone()
+        return row[0] if row else None
+
+    def sealed_in(self, connection: Connection, row: OutboxRow) -> tuple[bool, SealedBatch | None]:
+        """Return whether an event is sealed, and its batch unless retention has deleted it.
+
+        A sealed row is visible in the snapshots of all later batches, which allows a binary search (about 20 probes of
+        outbox_batch_pkey).
+        """
+        query = self._sql("""
+            SELECT pg_visible_in_snapshot(%(xid)s::xid8, prev), pg_visible_in_snapshot(%(xid)s::xid8, snap)
+                   AND last >= %(position)s, seq, events, sealed_at
+            FROM {outbox_batch} WHERE seq = %(seq)s
+        """)
+
+        def probe(seq: int) -> Row | None:
+            parameters = {"xid": row.xid, "position": row.position, "seq": seq}
+            return connection.execute(query, parameters, binary=True).fetchone()
+
+        def includes_event(seq: int) -> bool:
+            found = probe(seq)
+            return found is not None and (found[0] or found[1])
+
+        newest = self._batches.newest_valid(connection)
+        if newest is None or not includes_event(newest.seq):
+            return False, None
+        numbers = range(self._batches.oldest_seq(connection) or newest.seq, newest.seq + 1)
+        found = probe(numbers[bisect_left(numbers, True, key=includes_event)])
+        return True, None if found is None or found[0] else SealedBatch(*found[2:])

@@ -1,0 +1,90 @@
+"""Consumer group progress, stored in PostgreSQL to survive a total loss of Redis data.
+
+Invariant: ``acked`` never decreases, except when `outbox.store.moves` resets it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from outbox.store.statements import Connection, Statements
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A consumer group, which has acknowledged its stream up to batch `acked`."""
+
+    stream: str
+    name: str
+    acked: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupProgress:
+    """A declared group's time since its last progress, and its number of unacknowledged events."""
+
+    stream: str
+    name: str
+    silent_seconds: float
+    events: int
+
+
+class GroupQueries:
+    """Queries on ``outbox_group``."""
+
+    def __init__(self, statements: Statements) -> None:
+        self._sql = statements
+
+    def all(self, connection: Connection) -> list[Group]:
+        """Return all declared groups. Scans the whole table, which has a few rows per stream."""
+        rows = connection.execute(
+            self._sql("SELECT stream, name, acked FROM {outbox_group} WHERE {fence} ORDER BY stream, name")
+        )
+        return [Group(*row) for row in rows]
+
+    def progress(self, connection: Connection) -> list[GroupProgress]:
+        """Return each declared group's progress. Scans its unacknowledged range of outbox_stream_pkey."""
+        rows = connection.execute(
+            self._sql("""
+            SELECT g.stream, g.name, extract(epoch FROM clock_timestamp() - g.acked_at)::float8,
+                   coalesce((SELECT sum(s.events) FROM {outbox_stream} s
+                             WHERE s.stream = g.stream AND s.seq > g.acked), 0)::bigint
+            FROM {outbox_group} g ORDER BY g.stream, g.name
+            """)
+        )
+        return [GroupProgress(*row) for row in rows]
+
+    def save(self, connection: Connection, groups: Sequence[Group]) -> None:
+        """Declare new groups and store their progress; `acked` never decreases.
+
+        An idle group is updated once per minute. Locks rows in key order and uses outbox_group_pkey.
+        """
+        ordered = sorted(groups, key=lambda group: (group.stream, group.name))
+        connection.execute(
+            self._sql("""
+            INSERT INTO {outbox_group} AS g (stream, name, acked)
+            SELECT * FROM unnest(%s::text[], %s::text[], %s::bigint[]) WHERE {fence}
+            ON CONFLICT (stream, name) DO UPDATE
+            SET acked = greatest(g.acked, excluded.acked), seen_at = clock_timestamp(),
+                acked_at = CASE WHEN excluded.acked > g.acked THEN clock_timestamp() ELSE g.acked_at END
+            WHERE excluded.acked > g.acked OR g.seen_at < clock_timestamp() - interval '1 minute'
+            """),
+            ([g.stream for g in ordered], [g.name for g in ordered], [g.acked for g in ordered]),
+        )
+
+    def drop(self, connection: Connection, name: str) -> list[str]:
+        """Deregister a group and return the streams it was declared for."""
+        rows = connection.execute(self._sql("DELETE FROM {outbox_group} WHERE name = %s RETURNING stream"), (name,))
+        return sorted(stream for (stream,) in rows)
+
+    def ages(self, connection: Connection) -> dict[tuple[str, str], float]:
+        """Return the seconds since `acked` last advanced, by stream and group."""
+        rows = connection.execute(
+            self._sql("""
+            SELECT stream, name, extract(epoch FROM clock_timestamp() - acked_at)::float8 FROM {outbox_group}
+            """)
+        )
+        return {(stream, name): age for stream, name, age in rows}
+
+    __call__ = all  # TRANSITION: use all

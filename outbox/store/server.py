@@ -1,0 +1,217 @@
+"""Facts about the PostgreSQL server, its sessions and privileges.
+
+The queries read only system views and lock no application tables.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from outbox.postgres import schema as schemas
+from outbox.store.statements import Connection
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseFacts:
+    """Properties of a PostgreSQL server and the current session.
+
+    Attributes:
+        version: ``server_version_num``: 180001 is 18.1.
+        pooled: The connection goes through a pooler such as PgBouncer.
+        transactions: False if a pooler in statement mode refused a transaction, which also closes the connection.
+        keeps_session: The pooler is in session mode. None if there is no pooler or its mode was not determined (see
+            `is_session_pooled`).
+        ahead_seconds: Server clock minus local clock.
+        sees_sessions: The current role can see the activity of other roles.
+        idle_limit_seconds: ``idle_in_transaction_session_timeout``; 0 if disabled.
+    """
+
+    version: int
+    pooled: bool
+    transactions: bool
+    ahead_seconds: float
+    sees_sessions: bool
+    in_recovery: bool
+    read_only: bool
+    fsync: bool
+    synchronous_commit: str
+    idle_limit_seconds: float
+    keeps_session: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class OpenTransaction:
+    """Another session's transaction in the current database.
+
+    Attributes:
+        seconds: Transaction age.
+        idle_seconds: Time since its last statement finished, or None while one is running.
+        holds: It has a snapshot or a transaction ID, which prevents VACUUM from removing newer dead rows.
+    """
+
+    pid: int
+    application: str
+    role: str
+    seconds: float
+    idle_seconds: float | None
+    holds: bool
+
+
+@contextmanager
+def read_only_transaction(connection: Connection, limit_seconds: float = 10) -> Iterator[None]:
+    """Open a read-only transaction with a statement timeout."""
+    with connection.transaction():
+        connection.execute("SET TRANSACTION READ ONLY")
+        connection.execute(sql.SQL("SET LOCAL statement_timeout = {}").format(round(limit_seconds * 1000)))
+        yield
+
+
+def database_facts(connection: Connection) -> DatabaseFacts:
+    """Query the properties of the server and session."""
+    before = time.time()
+    row = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
+    assert row is not None
+    ahead = row[0] - (before + time.time()) / 2
+    row = connection.execute(
+        """
+        SELECT current_setting('server_version_num')::integer, pg_backend_pid() <> %s, true, %s::float8,
+               pg_has_role(current_user, 'pg_read_all_stats', 'USAGE'), pg_is_in_recovery(),
+               current_setting('default_transaction_read_only')::boolean, current_setting('fsync')::boolean,
+               current_setting('synchronous_commit'),
+               (SELECT setting::float8 / 1000 FROM pg_catalog.pg_settings
+                WHERE name = 'idle_in_transaction_session_timeout')
+        """,
+        (connection.info.backend_pid, ahead),
+    ).fetchone()
+    assert row is not None
+    facts = DatabaseFacts(*row)
+    try:
+        with connection.transaction():
+            return facts
+    except psycopg.OperationalError as error:
+        if not schemas.is_statement_pooling(error):
+            raise
+        return replace(facts, transactions=False)
+
+
+def is_session_pooled(connection: Connection, other: Connection) -> bool:
+    """Return whether a pooler is in session mode.
+
+    Transaction mode is detected when `connection` changes backend or `other` receives its backend.
+
+    Args:
+        other: A second connection through the same pooler. It may block until a backend is free.
+    """
+
+    def session(of: Connection) -> Any:
+        return of.execute("SELECT pg_backend_pid()").fetchone()
+
+    backend = session(connection)
+    for _ in range(30):
+        time.sleep(random.random() / 1000)  # jitter: a third client may be using the backend in lockstep
+        if session(connection) != backend:
+            return False
+        with other.transaction():
+            if session(other) == backend:
+                return False
+    return True
+
+
+def open_transactions(connection: Connection) -> list[OpenTransaction]:
+    """Return other sessions' transactions in this database that the current role can see, oldest first."""
+    rows = connection.execute(
+        """
+        SELECT pid, application_name, usename::text, extract(epoch FROM clock_timestamp() - xact_start)::float8,
+               CASE WHEN starts_with(state, 'idle') THEN
+                   extract(epoch FROM clock_timestamp() - state_change)::float8 END,
+               backend_xmin IS NOT NULL OR backend_xid IS NOT NULL
+        FROM pg_catalog.pg_stat_activity
+        WHERE datname = current_database() AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
+          AND backend_type = 'client backend'
+        ORDER BY xact_start
+        """
+    )
+    return [OpenTransaction(*row) for row in rows]
+
+
+def prepared_transactions(connection: Connection) -> list[tuple[str, str, float]]:
+    """Return the identifier, owner and age in seconds of this database's prepared transactions."""
+    return connection.execute(
+        """
+        SELECT gid, owner::text, extract(epoch FROM clock_timestamp() - prepared)::float8
+        FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER BY prepared
+        """
+    ).fetchall()
+
+
+def unused_slots(connection: Connection) -> list[str]:
+    """Return inactive replication slots. They retain WAL, and dead rows too if they hold a snapshot."""
+    rows = connection.execute(
+        "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE NOT active AND restart_lsn IS NOT NULL "
+        "ORDER BY slot_name"
+    )
+    return [name for (name,) in rows]
+
+
+def missing_privileges(connection: Connection, schema: str, wanted: Mapping[str, str]) -> list[str]:
+    """Return the privileges that the current role lacks, such as ``INSERT on outbox``.
+
+    Args:
+        wanted: Comma-separated privileges by table. Missing tables are skipped.
+    """
+    pairs = [(table, privilege) for table, privileges in wanted.items() for privilege in privileges.split(", ")]
+    rows = connection.execute(
+        """
+        SELECT 'USAGE on schema ' || nspname FROM pg_catalog.pg_namespace
+        WHERE nspname = %(schema)s AND NOT has_schema_privilege(oid, 'USAGE')
+        UNION ALL
+        SELECT wanted.privilege || ' on ' || wanted.name
+        FROM unnest(%(tables)s::text[], %(privileges)s::text[]) AS wanted (name, privilege)
+        JOIN pg_catalog.pg_class c ON c.relname = wanted.name
+        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace AND n.nspname = %(schema)s
+        WHERE NOT has_table_privilege(c.oid, wanted.privilege)
+        """,
+        {
+            "schema": schema,
+            "tables": [table for table, _ in pairs],
+            "privileges": [privilege for _, privilege in pairs],
+        },
+    )
+    return [privilege for (privilege,) in rows]
+
+
+def may_partition(connection: Connection, schema: str, table: str) -> bool:
+    """Return whether the current role can create and drop partitions of a table.
+
+    This requires ownership, CREATE on the schema and EXECUTE on the trigger functions.
+    """
+    row = connection.execute(
+        """
+        SELECT bool_and(pg_has_role(c.relowner, 'USAGE') AND has_schema_privilege(n.oid, 'CREATE') AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_trigger t
+            WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND NOT has_function_privilege(t.tgfoid, 'EXECUTE')))
+        FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = %s AND c.relname IN (%s, %s)
+        """,
+        (schema, table, f"{table}_default"),
+    ).fetchone()
+    return bool(row and row[0])
+
+
+def is_readable(connection: Connection, schema: str, table: str) -> bool:
+    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
+    row = connection.execute(
+        "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
+        "WHERE n.nspname = %s AND c.relname = %s "
+        "AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
+        (schema, table),
+    ).fetchone()
+    return row is not None

@@ -1,0 +1,80 @@
+"""Statement composition for one schema.
+
+All names are schema-qualified. The statements work in autocommit mode, through a transaction pooler, and with an empty
+search_path.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import psycopg
+from psycopg import sql
+
+from outbox.envelope import ROW
+from outbox.store import moves
+
+Connection = psycopg.Connection[Any]
+Row = tuple[Any, ...]  #: `outbox.envelope.ROW`, then position and topic
+KEY, POSITION, TOPIC = ROW.index("key"), len(ROW), len(ROW) + 1
+
+_ROW: Final = (
+    "event_id::text, type, key, version::text, content_type, "
+    """to_char("time" AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), source, headers::text, position, topic"""
+)
+_IN_WINDOW: Final = (
+    "NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot) AND pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)"
+)
+_SELECTED: Final = (
+    "position > %(after)s AND (%(up_to_position)s::bigint IS NULL OR position <= %(up_to_position)s::bigint)"
+    " AND (%(topic)s::text IS NULL OR topic = %(topic)s)"
+    " AND (%(key)s::text IS NULL OR key = %(key)s) AND (%(type)s::text IS NULL OR type = %(type)s)"
+    " AND (%(ids)s::uuid[] IS NULL OR event_id = ANY (%(ids)s::uuid[]))"
+    " AND (%(positions)s::bigint[] IS NULL OR position = ANY (%(positions)s::bigint[]))"
+    " AND (%(since)s::timestamptz IS NULL OR created_at >= %(since)s)"
+    " AND (%(until)s::timestamptz IS NULL OR created_at < %(until)s)"
+    # Batch range: rows sealed up to the last batch, excluding those sealed before the first.
+    " AND (%(prev)s::pg_snapshot IS NULL OR xid >= pg_snapshot_xmin(%(prev)s::pg_snapshot)"
+    " AND NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot)"
+    " AND (position > %(batch_after)s::bigint OR NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot))"
+    " AND (pg_visible_in_snapshot(xid, %(last_prev)s::pg_snapshot)"
+    " OR position <= %(last)s::bigint AND pg_visible_in_snapshot(xid, %(last_snap)s::pg_snapshot)))"
+)
+
+_BATCH: Final = "b.seq, b.token::text, b.epoch, b.prev::text, b.snap::text, b.after, b.last, b.done, b.events"
+
+
+class Statements:
+    """Composes statements from templates. All query classes of a store share one instance, and thus one fence."""
+
+    def __init__(self, schema: str = "public") -> None:
+        self.schema = schema
+        self.names: dict[str, sql.Composable] = {
+            "batch": sql.SQL(_BATCH),
+            "row": sql.SQL(_ROW),
+            "in_window": sql.SQL(_IN_WINDOW),
+            "selected": sql.SQL(_SELECTED),
+            "fence": sql.SQL("TRUE"),
+        } | {
+            name: sql.Identifier(schema, name)
+            for name in ("outbox", "outbox_batch", "outbox_stream", "outbox_epoch", "outbox_group", "outbox_pause")
+        }
+
+        self._composed: dict[str, sql.SQL] = {}
+
+    def pin(self, location: moves.Location) -> None:
+        """Make the statements that contain ``{fence}`` fail anywhere but at `location` (see `moves.fence`)."""
+        self.names["fence"] = moves.fence(self.schema, location)
+        self._composed.clear()
+
+    def __call__(self, statement: str) -> sql.SQL:
+        """Fill in names and fragments. Cached as text, because psycopg renders a `Composed` on every execution."""
+        composed = self._composed.get(statement)
+        if composed is None:
+            composed = self._composed[statement] = sql.SQL(sql.SQL(statement).format(**self.names).as_string(None))
+        return composed
+
+
+def fetch_rows(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
+    with connection.cursor(binary=True) as cursor:
+        return cursor.execute(statement, parameters).fetchall()

@@ -1,0 +1,76 @@
+"""Read-only queries for status and metrics."""
+
+from __future__ import annotations
+
+from outbox.postgres import schema as schemas
+from outbox.store.batches import BatchQueries
+from outbox.store.statements import Connection, Statements
+from outbox.store.windows import BEGINNING, Window
+
+
+class StatusQueries:
+    """Reports the backlog, table sizes and connected relays."""
+
+    def __init__(self, statements: Statements, batches: BatchQueries, application: str) -> None:
+        self._sql = statements
+        self._batches = batches
+        self._application = application
+
+    def unsealed(self, connection: Connection, limit: int) -> dict[str, tuple[int, float]]:
+        """Return the number of committed, unsealed events and the age of the oldest in seconds, by topic.
+
+        Counts at most `limit` events in total. Scans outbox_xid from the newest batch's snapshot.
+        """
+        newest = self._batches.newest_valid(connection)
+        rest = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
+        rows = connection.execute(
+            self._sql("""
+            SELECT topic, count(*), extract(epoch FROM clock_timestamp() - min(created_at))::float8
+            FROM (
+                SELECT topic, created_at FROM {outbox}
+                WHERE xid >= pg_snapshot_xmin(%(prev)s::pg_snapshot)
+                  AND NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot)
+                  AND NOT (pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND position <= %(after)s)
+                LIMIT %(limit)s
+            ) backlog GROUP BY topic
+            """),
+            {"prev": rest.prev, "snap": rest.snap, "after": rest.after, "limit": limit},
+        )
+        return {topic: (count, age) for topic, count, age in rows}
+
+    def sizes(self, connection: Connection) -> dict[str, int]:
+        """Return the size in bytes of the outbox tables.
+
+        Includes indexes and partitions, and queries the file system for each partition.
+        """
+        rows = connection.execute(
+            """
+            SELECT c.relname::text, sum(pg_total_relation_size(tree.relid))::bigint
+            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 CROSS JOIN LATERAL (
+                    SELECT c.oid AS relid WHERE c.relkind = 'r'
+                    UNION ALL SELECT relid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p'
+                 ) tree
+            WHERE n.nspname = %s AND c.relname IN ('outbox', 'outbox_batch', 'outbox_stream')
+            GROUP BY c.relname
+            """,
+            (self._sql.schema,),
+        )
+        return dict(rows.fetchall())
+
+    def relay_count(self, connection: Connection) -> int | None:
+        """Count this schema's connected relays that are visible to the current role.
+
+        Returns None behind a pooler, whose sessions keep the name of their last client.
+        """
+        if schemas.is_pooled(connection):
+            return None
+        row = connection.execute(
+            """
+            SELECT count(*) FROM pg_catalog.pg_stat_activity
+            WHERE application_name = %s AND datname = pg_catalog.current_database()
+            """,
+            (self._application,),
+        ).fetchone()
+        assert row is not None
+        return int(row[0])
