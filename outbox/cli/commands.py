@@ -25,7 +25,7 @@ import typer
 
 from outbox.doctor import Finding
 from outbox.doctor.preflight import examine as examine_at_start
-from outbox.doctor.preflight import examined
+from outbox.doctor.preflight import startup_checks
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
@@ -36,6 +36,7 @@ from outbox.settings import (
     unknown_variables,
 )
 from outbox.telemetry.logs import guard_standard_error, print_error, print_exception
+from outbox.text.counts import format_count
 from outbox.text.formatting import one_line
 from outbox.text.redaction import redact
 
@@ -80,7 +81,7 @@ Rate = Annotated[float, typer.Option("--rate", min=0, help="Maximum events per s
 LogLevel = Annotated[str, typer.Option("--log-level", help="debug, info, warning or error.")]
 
 
-def metered(settings: Settings, consumer_schema: str | None = None) -> Metrics | None:
+def create_metrics(settings: Settings, consumer_schema: str | None = None) -> Metrics | None:
     """Return the observer for ``/metrics``, or None without an HTTP port or the `metrics` extra."""
     if settings.http_port is None or importlib.util.find_spec("prometheus_client") is None:
         return None
@@ -93,14 +94,16 @@ class WrongCommandLine(SettingsError):
     """An argument or option is invalid or requires another. Exit code 2, as for unknown options."""
 
 
-def refuse_to_ask(would: bool) -> None:
+def reject_json_prompt(needs_prompt: bool) -> None:
     """Reject a command that would have to prompt while printing JSON.
 
     Raises:
-        WrongCommandLine: `would` is true.
+        WrongCommandLine: `needs_prompt` is true.
     """
-    if would:
-        raise WrongCommandLine("--json: asks nothing, so it wants --yes or --dry-run, where there is one")
+    if needs_prompt:
+        raise WrongCommandLine(
+            "--json: cannot prompt for confirmation; add --yes, or --dry-run if the command supports it"
+        )
 
 
 def confirmed(question: str) -> bool:
@@ -111,27 +114,27 @@ def confirmed(question: str) -> bool:
     """
     if sys.stdin.isatty():
         return typer.confirm(question, abort=True)
-    typer.echo("add --yes to have it done")
+    typer.echo("no changes made; add --yes to proceed")
     return False
 
 
 @contextmanager
-def still_at_it(what: str) -> Iterator[None]:
+def report_elapsed(what: str) -> Iterator[None]:
     """Periodically print the elapsed time to standard error while the block runs."""
-    begun, done = time.monotonic(), threading.Event()
+    started_at, done = time.monotonic(), threading.Event()
 
-    def tell() -> None:
+    def print_elapsed() -> None:
         while not done.wait(_LINE_SECONDS / 2):
-            typer.echo(f"{what}, for {time.monotonic() - begun:.0f} s …", err=True)
+            typer.echo(f"{what} ({time.monotonic() - started_at:.0f} s elapsed) …", err=True)
 
-    threading.Thread(target=tell, daemon=True).start()
+    threading.Thread(target=print_elapsed, daemon=True).start()
     try:
         yield
     finally:
         done.set()
 
 
-def shown_steps(
+def with_progress(
     steps: Iterable[_Step],
     label: str,
     total: int,
@@ -162,11 +165,11 @@ def shown_steps(
 
 def warn_of_unknown_variables(*read: type[Settings]) -> None:
     """Warn about `outbox.settings.unknown_variables`, on standard error if logging is not configured."""
-    for name, meant in unknown_variables(*read).items():
+    for name, suggestion in unknown_variables(*read).items():
         _log.warning(
-            "nothing reads the variable %s%s",
+            "unknown environment variable %s%s",
             name,
-            f"; {meant} is meant, most likely" if meant else "",
+            f"; did you mean {suggestion}?" if suggestion else "",
             extra={"action": "unknown_variable", "variable": name},
         )
 
@@ -177,13 +180,13 @@ def run_migrate(branch: schemas.Branch, schema: str, sql: bool, as_json: bool) -
     if sql:
         sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
         return
-    with still_at_it("migrating"):
+    with report_elapsed("migrating"):
         revision = schemas.upgrade(database_url_from_environment(), branch, schema=schema)
-    told = f"{branch} tables in schema {schema} are at revision {revision}"
-    typer.echo(json.dumps({"tables": branch, "schema": schema, "revision": revision}) if as_json else told)
+    message = f"{branch} tables in schema {schema} are at revision {revision}"
+    typer.echo(json.dumps({"tables": branch, "schema": schema, "revision": revision}) if as_json else message)
 
 
-_SHOWN = {"error": "FAIL", "warning": "warn", "ok": "ok"}
+_LEVEL_LABELS = {"error": "FAIL", "warning": "warn", "ok": "ok"}
 
 
 def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everything: bool) -> None:
@@ -198,13 +201,13 @@ def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everythi
         typer.echo(json.dumps([asdict(finding) for finding in findings], indent=2))
     else:
         shown = [finding for finding in findings if everything or finding.level != "ok"]
-        for finding in sorted(shown, key=lambda finding: list(_SHOWN).index(finding.level)):
-            typer.echo(f"{_SHOWN[finding.level]:4}  {finding.code}: {finding.what}")
+        for finding in sorted(shown, key=lambda finding: list(_LEVEL_LABELS).index(finding.level)):
+            typer.echo(f"{_LEVEL_LABELS[finding.level]:4}  {finding.code}: {finding.what}")
             if finding.do:
                 typer.echo(f"      -> {finding.do}")
         typer.echo(
-            f"{counts['error']} errors, {counts['warning']} warnings, {counts['ok']} ok"
-            + ("" if everything else " (--all shows them)")
+            f"{format_count(counts['error'], 'error')}, {format_count(counts['warning'], 'warning')}, {counts['ok']} "
+            "ok" + ("" if everything else " (--all shows them)")
         )
     raise SystemExit(1 if counts["error"] else 3 if strict and counts["warning"] else 0)
 
@@ -226,10 +229,10 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
     signal.signal(signal.SIGINT, first)
 
 
-def looked(look: Callable[[], list[Finding]], *, strict: bool) -> int:
+def preflight_exit_code(check: Callable[[], list[Finding]], *, strict: bool) -> int:
     """Run the `outbox.doctor.preflight` checks in a dedicated process and return its exit code."""
     try:
-        examine_at_start(look, strict=strict, stopping=Stop())
+        examine_at_start(check, strict=strict, stopping=Stop())
     except NotStarted as error:
         print_error(str(error))
         return os.EX_CONFIG
@@ -237,7 +240,7 @@ def looked(look: Callable[[], list[Finding]], *, strict: bool) -> int:
 
 
 @contextmanager
-def started(stop: Callable[[], None], look: Callable[[], list[Finding]], *, strict: bool) -> Iterator[None]:
+def service_lifecycle(stop: Callable[[], None], check: Callable[[], list[Finding]], *, strict: bool) -> Iterator[None]:
     """Wrap a long-running command with signal handling and the `outbox.doctor.preflight` checks."""
     stopping = Stop()
 
@@ -246,11 +249,11 @@ def started(stop: Callable[[], None], look: Callable[[], list[Finding]], *, stri
         stop()
 
     stop_on_signals(both)
-    with examined(look, strict=strict, stopping=stopping):
+    with startup_checks(check, strict=strict, stopping=stopping):
         yield
 
 
-def spare_collector() -> None:
+def tune_gc() -> None:
     """Reduce garbage collection overhead.
 
     Freezing the objects loaded so far saves a 0.2 s scan at exit. The default threshold of 700 allocations would
@@ -266,36 +269,36 @@ def run_app(application: typer.Typer) -> None:
     Outbox, database and disk-full errors print one line with a remedy to standard error. The exit code is 1, or 2 for a
     usage error, or 78 if strict startup checks failed.
     """
-    spare_collector()
-    let_help_flow(application)
+    tune_gc()
+    unwrap_help(application)
     guard_standard_error()
     try:
         application()
     except Exception as error:
         sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
         databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
-        foreseen = isinstance(error, (OutboxError, *databases))
-        if not foreseen and getattr(error, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
+        expected = isinstance(error, (OutboxError, *databases))
+        if not expected and getattr(error, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
             print_exception(error)
             raise SystemExit(1) from None
         cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
-        print_error(f"{one_line(cause)}{_next_step(cause)}")
+        print_error(f"{one_line(cause)}{_remedy(cause)}")
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None
 
 
-def _next_step(error: BaseException) -> str:
+def _remedy(error: BaseException) -> str:
     """Return a remedy to append to a server or driver error message."""
     if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:  # the connection failed or was lost
-        return "; see that PostgreSQL runs, and that DATABASE_URL has its address, a role, its password and a database"
+        return "; check that PostgreSQL is running, and the host, role, password and database in DATABASE_URL"
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return "; the role of DATABASE_URL lacks this right, see `outbox roles` and `consumer roles`"
+        return "; the role in DATABASE_URL lacks this privilege; see `outbox roles` and `consumer roles`"
     if isinstance(error, TransportUnavailable):
-        return "; see that Redis runs, and that REDIS_URL has its address"
+        return "; check that Redis is running and REDIS_URL is correct"
     return ""
 
 
-def in_order(application: typer.Typer, names: str) -> None:
+def order_commands(application: typer.Typer, names: str) -> None:
     """Set the order in which help lists the commands."""
     places = {name: place for place, name in enumerate(names.split())}
     application.registered_commands.sort(
@@ -303,11 +306,22 @@ def in_order(application: typer.Typer, names: str) -> None:
     )
 
 
-def let_help_flow(application: typer.Typer) -> None:
+def unwrap_help(application: typer.Typer) -> None:
     """Unwrap help paragraphs, because typer preserves a docstring's line breaks."""
     for command in application.registered_commands:
         paragraphs = (command.help or inspect.getdoc(command.callback) or "").split("\n\n")
         command.help = "\n\n".join(" ".join(each.split()) for each in paragraphs)
     for group in application.registered_groups:
         if group.typer_instance:
-            let_help_flow(group.typer_instance)
+            unwrap_help(group.typer_instance)
+
+
+metered = create_metrics  # TRANSITION: use create_metrics
+refuse_to_ask = reject_json_prompt  # TRANSITION: use reject_json_prompt
+still_at_it = report_elapsed  # TRANSITION: use report_elapsed
+shown_steps = with_progress  # TRANSITION: use with_progress
+looked = preflight_exit_code  # TRANSITION: use preflight_exit_code
+spare_collector = tune_gc  # TRANSITION: use tune_gc
+in_order = order_commands  # TRANSITION: use order_commands
+let_help_flow = unwrap_help  # TRANSITION: use unwrap_help
+started = service_lifecycle  # TRANSITION: use service_lifecycle

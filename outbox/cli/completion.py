@@ -17,7 +17,7 @@ from outbox.extension import consumer_extension
 from outbox.postgres import schema as schemas
 from outbox.settings import check_schema, database_url_from_environment
 from outbox.store import Connection, Store
-from outbox.transport.base import queue_of, topic_of
+from outbox.transport import queue_of, topic_of
 
 _SECONDS = 1.0
 
@@ -47,9 +47,11 @@ def _consumers(_store: Store, connection: Connection) -> Iterable[str]:
     return [consumer for consumer, _, _ in consumer_extension().subscriptions(connection, schema) or ()]
 
 
-topics = _completing(lambda store, connection: [topic_of(head.stream) for head in store.heads(connection)])
+topics = _completing(lambda store, connection: [topic_of(head.stream) for head in store.batches.heads(connection)])
 queues = _completing(
-    lambda store, connection: [queue_of(head.stream) for head in store.heads(connection) if is_queue(head.stream)]
+    lambda store, connection: [
+        queue_of(head.stream) for head in store.batches.heads(connection) if is_queue(head.stream)
+    ]
 )
-groups = _completing(lambda store, connection: [group.name for group in store.groups(connection)])
+groups = _completing(lambda store, connection: [group.name for group in store.groups.all(connection)])
 consumers = _completing(_consumers)

@@ -20,7 +20,7 @@ from outbox.cli.commands import (
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, status_lines, table_lines
 from outbox.doctor import TRANSACTION_SECONDS, Limits, examine
-from outbox.operations import rates as watch
+from outbox.operations import rates as sampling
 
 
 def doctor(
@@ -72,11 +72,11 @@ def top(
 
         view.run(settings, consumer_schema, interval)
         return
-    found = watch.look_twice(settings, consumer_schema)
-    rates = found.rates or watch.Rates()
+    found = sampling.sample_rates(settings, consumer_schema)
+    rates = found.rates or sampling.Rates()
     applied = [{"stream": stream, "group": group, "rate": rate} for (stream, group), rate in rates.applied.items()]
     record = {
-        "problems": [asdict(each) for each in watch.problems(found.found)],
+        "problems": [asdict(each) for each in sampling.problems(found.found)],
         "recorded": rates.recorded,
         "published": rates.published,
         "applied": applied,

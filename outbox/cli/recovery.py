@@ -19,16 +19,17 @@ from outbox.cli.commands import (
     Rate,
     WrongCommandLine,
     confirmed,
-    refuse_to_ask,
-    shown_steps,
-    still_at_it,
+    reject_json_prompt,
+    report_elapsed,
     stop_on_signals,
+    with_progress,
 )
 from outbox.cli.options import Schema, relay_settings
 from outbox.envelope import is_queue
 from outbox.operations import replay as replays
 from outbox.retry import Stop
-from outbox.transport.base import side_stream, streams_of
+from outbox.text.counts import format_count
+from outbox.transport import side_stream, streams_of
 
 
 def drop_group(
@@ -49,11 +50,11 @@ def drop_group(
 
     Example: outbox drop-group reports
     """
-    refuse_to_ask(as_json and not yes)
-    if not (yes or confirmed(f"Forget group {name} and everything that it has not acknowledged?")):
+    reject_json_prompt(as_json and not yes)
+    if not (yes or confirmed(f"Drop group {name} and its unacknowledged events?")):
         raise typer.Abort
     streams = operations.drop_group(relay_settings(schema), name, force=force)
-    message = "\n".join(f"group {name} of stream {stream} is forgotten" for stream in streams)
+    message = "\n".join(f"dropped group {name} from stream {stream}" for stream in streams)
     typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
 
 
@@ -69,11 +70,11 @@ def new_epoch(
 
     Example: outbox new-epoch
     """
-    refuse_to_ask(as_json and not yes)
-    if not (yes or confirmed("Publish from this database from now on, and from no other?")):
+    reject_json_prompt(as_json and not yes)
+    if not (yes or confirmed("Make this database the only active publisher?")):
         raise typer.Abort
     epoch = operations.new_epoch(relay_settings(schema))
-    typer.echo(json.dumps({"epoch": epoch}) if as_json else f"epoch {epoch} begins")
+    typer.echo(json.dumps({"epoch": epoch}) if as_json else f"started epoch {epoch}")
 
 
 def replay(
@@ -106,7 +107,7 @@ def replay(
 
     Example: events since noon, for all consumers: outbox replay --since 2026-01-31T12:00:00+03:00
     """
-    refuse_to_ask(as_json and not yes)
+    reject_json_prompt(as_json and not yes)
     settings = relay_settings(schema)
     if group is not None:
         replays.check_consumer(group)
@@ -121,11 +122,11 @@ def replay(
         after_position=after,
     )
     with operations.opened(settings) as (store, connection, transport):
-        with still_at_it("reading the outbox"):
+        with report_elapsed("reading the outbox"):
             chosen = replays.survey(store, connection, selection)
         total = sum(found.events for found in chosen)
-        recipients = f"consumer {group} alone" if group else "every consumer"
-        typer.echo(f"{total:,} events are published again, for {recipients}", err=as_json)
+        recipients = f"consumer {group} only" if group else "all consumers"
+        typer.echo(f"{format_count(total, 'event')} selected for replay to {recipients}", err=as_json)
         for found in chosen:
             streams = (
                 [side_stream(found.topic, group)]
@@ -137,9 +138,11 @@ def replay(
                 f"  {shown}: {found.events:,}, recorded from {found.oldest.isoformat()} to {found.newest.isoformat()}",
                 err=as_json,
             )
-        if group and all(known.name != group for known in store.groups(connection)):
+        if group and all(known.name != group for known in store.groups.all(connection)):
             typer.echo(
-                f"no consumer {group} has been seen yet: it gets them when it runs, if that is its name", err=True
+                f"consumer {group} is not registered; check the name. A new consumer receives the events when it "
+                "starts",
+                err=True,
             )
         if not total or not (yes or confirmed("Publish them?")):
             if as_json:
@@ -154,7 +157,7 @@ def replay(
         )
         done = False
         try:
-            for step in shown_steps(
+            for step in with_progress(
                 steps,
                 "replay",
                 total,
@@ -166,7 +169,8 @@ def replay(
         finally:
             if not done:
                 typer.echo(
-                    f"stopped after {last.events:,} events; go on with: {_resume_command(context, last.position)}",
+                    f"stopped after {format_count(last.events, 'event')}; resume with: "
+                    f"{_resume_command(context, last.position)}",
                     err=True,
                 )
         if as_json:
@@ -174,7 +178,7 @@ def replay(
         if not done:
             raise typer.Exit(1)
         if not as_json:
-            typer.echo(f"{last.events:,} events published again")
+            typer.echo(f"{format_count(last.events, 'event')} republished")
 
 
 def _resume_command(context: typer.Context, position: int) -> str:
@@ -194,7 +198,7 @@ def _parse_range(option: str, text: str | None) -> tuple[int, int] | None:
         return None
     found = re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", text, re.ASCII)
     if not found:
-        raise WrongCommandLine(f"{option}: is not a batch number, or a range like 1200-1250")
+        raise WrongCommandLine(f"{option}: expected a batch number or a range such as 1200-1250")
     return int(found[1]), int(found[2] or found[1])
 
 
@@ -204,4 +208,4 @@ def _parse_time(option: str, text: str | None) -> datetime | None:
     try:
         return datetime.fromisoformat(text)
     except ValueError:
-        raise WrongCommandLine(f"{option}: is not a time like 2026-01-31T12:00:00+03:00") from None
+        raise WrongCommandLine(f"{option}: expected a time such as 2026-01-31T12:00:00+03:00") from None

@@ -10,8 +10,8 @@ import typer
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
-    metered,
-    started,
+    create_metrics,
+    service_lifecycle,
     warn_of_unknown_variables,
 )
 from outbox.cli.options import RelayLogFormat, Schema, consumer_schema_name, relay_settings
@@ -41,11 +41,13 @@ def relay(
     configure_logging(log_level, log_format)
     settings = relay_settings(schema, strict)
     consumer_extension()  # import it here, before the startup check and metrics threads need it
-    metrics = metered(settings, consumer_schema_name())
+    metrics = create_metrics(settings, consumer_schema_name())
     running = Relay(settings, observer=metrics)
     with (
         monitored(settings, Health(running.pulses, settings.standstill_seconds), metrics),
-        started(running.stop, lambda: examine(settings, None, consumer_schema_name()), strict=settings.strict),
+        service_lifecycle(
+            running.stop, lambda: examine(settings, None, consumer_schema_name()), strict=settings.strict
+        ),
     ):
         logging.getLogger("outbox").info("relay started", extra={"action": "relay_started"})
         running.run()

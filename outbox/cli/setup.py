@@ -103,11 +103,11 @@ def dev(
             typer.echo(f"export DATABASE_URL={postgres.url.replace('postgresql:', 'postgresql+psycopg:')}")
             typer.echo(f"export REDIS_URL={valkey.url}")
             typer.echo("Paste these two lines into your other terminals.", err=True)
-            then = f"their data is kept in {data}" if data else "their data is gone (--data FOLDER keeps it)"
-            typer.echo(f"Ctrl-C ends both servers, and {then}.", err=True)
+            then = f"keeps their data in {data}" if data else "deletes their data (use --data DIRECTORY to keep it)"
+            typer.echo(f"Ctrl-C stops both servers and {then}.", err=True)
             for usual, port in zip(_DEV_PORTS, ports, strict=True):
                 if port != usual:
-                    typer.echo(f"The port is {port} and not {usual}, which another program had.", err=True)
+                    typer.echo(f"Using port {port} because port {usual} was in use.", err=True)
             while not stopping.wait(1):
                 postgres.start()  # restarts the server if it has exited
                 valkey.start()

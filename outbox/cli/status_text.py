@@ -8,6 +8,7 @@ from typing import get_args
 from outbox import operations
 from outbox.envelope import Priority
 from outbox.store.moves import NOT_ADOPTED
+from outbox.text.counts import format_count
 
 
 def status_lines(found: operations.Status) -> Iterator[str]:
@@ -18,15 +19,15 @@ def status_lines(found: operations.Status) -> Iterator[str]:
     relays = "?" if found.relays is None else found.relays
     yield f"relays {relays} · epoch {found.epoch} · batch {found.batch} · Redis memory: {memory}"
     if found.stale:
-        yield f"NOTHING IS PUBLISHED: {found.stale}"
+        yield f"PUBLISHING HAS STOPPED: {found.stale}"
     elif found.moved:
-        yield f"NOTHING IS PUBLISHED: {NOT_ADOPTED}"
+        yield f"PUBLISHING HAS STOPPED: {NOT_ADOPTED}"
     elif found.relays == 0 and found.unpublished and not found.redis_error:
-        yield f"NO RELAY IS CONNECTED, and {found.unpublished:,} events wait for one. Start it: outbox relay"
+        yield f"NO RELAY IS CONNECTED: {format_count(found.unpublished, 'unpublished event')}. Start one: outbox relay"
     if found.redis_error:
-        yield f"REDIS DOES NOT ANSWER ({found.redis_error}): what follows is what PostgreSQL knows"
+        yield f"REDIS IS UNAVAILABLE ({found.redis_error}): showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
-        yield f"topic {topic}: {count:,} events not sealed yet, the oldest {_seconds(age)} old"
+        yield f"topic {topic}: {format_count(count, 'event')} not sealed yet (oldest {_seconds(age)})"
     for stream in found.streams:
         yield ""
         state = f"PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
@@ -37,9 +38,12 @@ def status_lines(found: operations.Status) -> Iterator[str]:
             newest = "-" if stream.published_batch is None else stream.published_batch
             yield (f"stream {stream.stream}  {stream.entries:,} entries, batch {newest} of {stream.batch}  {state}")
         if stream.unpublished:
-            yield f"  {stream.unpublished:,} events not published, the oldest for {_seconds(stream.unpublished_seconds)}"
+            yield (
+                f"  {format_count(stream.unpublished, 'event')} not published (oldest "
+                f"{_seconds(stream.unpublished_seconds)})"
+            )
         if stream.missing:
-            yield f"  {stream.missing:,} entries were deleted by a stranger"
+            yield f"  entries removed outside the relay: {stream.missing:,}"
         for group in stream.groups:
             name = group.name if group.name.isprintable() else repr(group.name)
             waiting = "?" if group.undelivered is None else f"{group.undelivered:,}"
@@ -47,14 +51,14 @@ def status_lines(found: operations.Status) -> Iterator[str]:
             since = f" (oldest {_seconds(group.unacknowledged_seconds)})" if group.unacknowledged else ""
             orphaned = f", {group.orphaned:,} of them orphaned" if group.orphaned else ""
             yield (
-                f"  group {name}: {group.unacknowledged:,} not acknowledged{since}, {waiting} undelivered, {pending} pending"
-                f" (oldest {_seconds(group.oldest_pending_seconds)}){orphaned}, acknowledged to batch {group.acked_batch}"
-                f" {_seconds(group.still_seconds)} ago"
+                f"  group {name}: {group.unacknowledged:,} not acknowledged{since}, {waiting} undelivered, {pending} "
+                f"pending (oldest {_seconds(group.oldest_pending_seconds)}){orphaned}, acknowledged to batch "
+                f"{group.acked_batch} {_seconds(group.still_seconds)} ago"
                 + _failure_counts(group)
                 + (
                     ""
                     if group.there is not False
-                    else "  NOT IN REDIS: made again when its consumer comes, or see drop-group"
+                    else "  NOT IN REDIS: start the consumer to recreate the group, or run outbox drop-group"
                 )
                 + (f"  last seen {_seconds(group.idle_seconds)} ago" if group.idle_seconds is not None else "")
             )
@@ -64,8 +68,8 @@ def status_lines(found: operations.Status) -> Iterator[str]:
         entries, waiting = ("?" if n is None else f"{n:,}" for n in (side.entries, side.undelivered))
         pending = "?" if side.entries is None else f"{side.pending:,}"
         yield (
-            f"stream {side.stream}  for group {side.group} alone: {entries} entries, {waiting} undelivered, {pending} pending"
-            f" (oldest {_seconds(side.oldest_pending_seconds)})" + _failure_counts(side)
+            f"stream {side.stream}  replay for group {side.group}: {entries} entries, {waiting} undelivered, "
+            f"{pending} pending (oldest {_seconds(side.oldest_pending_seconds)})" + _failure_counts(side)
         )
 
 
@@ -110,8 +114,14 @@ def table_lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 def _failure_counts(group: operations.GroupStatus | operations.SideStreamStatus) -> str:
     """Format the consumer's counts of waiting events and dead letters."""
-    dead = ", ? dead letters" if group.dead is None else f", {group.dead:,} dead letters" if group.dead else ""
-    return (f", {group.waiting:,} wait for another try" if group.waiting else "") + dead
+    dead = (
+        ", ? dead letters"
+        if group.dead is None
+        else f", {format_count(group.dead, 'dead letter')}"
+        if group.dead
+        else ""
+    )
+    return (f", {group.waiting:,} awaiting retry" if group.waiting else "") + dead
 
 
 def _seconds(value: float | None) -> str:

@@ -24,7 +24,15 @@ from rich.text import Text
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
-from outbox.operations.rates import PATIENCE_SECONDS, StatusSnapshot, left_for, look, look_twice, problems, unsealed
+from outbox.operations.rates import (
+    RESPONSE_TIMEOUT_SECONDS,
+    StatusSnapshot,
+    outstanding,
+    problems,
+    sample_rates,
+    take_snapshot,
+    unsealed,
+)
 from outbox.settings import RelaySettings
 from outbox.text.formatting import format_duration, one_line, plain
 
@@ -36,46 +44,42 @@ _WIDTH = 160
 
 
 class Screen:
-    """The renderable display. `looks` and `error` are updated concurrently with rendering."""
+    """The renderable display. `snapshots` and `error` are updated concurrently with rendering."""
 
     def __init__(self, schema: str) -> None:
         self.schema = schema
-        self.looks: list[StatusSnapshot] = []  # never changed in place: another thread reads it
+        self.snapshots: list[StatusSnapshot] = []  # never changed in place: another thread reads it
         self.error: str | None = None
-        self._begun = time.monotonic()
+        self._started_at = time.monotonic()
 
-    def see(self, settings: RelaySettings, consumer_schema: str) -> None:
+    def refresh(self, settings: RelaySettings, consumer_schema: str) -> None:
         """Take a snapshot. Server errors are displayed instead of raised."""
         try:
-            last = look(settings, consumer_schema, self.looks[-1] if self.looks else None)
-            self.looks = [*self.looks[1 - _HISTORY :], last]
+            last = take_snapshot(settings, consumer_schema, self.snapshots[-1] if self.snapshots else None)
+            self.snapshots = [*self.snapshots[1 - _HISTORY :], last]
             self.error = None
         except (psycopg.Error, OutboxError) as error:
             self.error = one_line(error)
 
     def __rich_console__(self, console: Console, _options: object) -> Iterator[RenderableType]:
-        yield self.drawn(console.size.width, console.size.height if console.is_terminal else 10_000)
+        yield self.render(console.size.width, console.size.height if console.is_terminal else 10_000)
 
-    def drawn(self, width: int, height: int) -> Group:
+    def render(self, width: int, height: int) -> Group:
         """Render as much as fits, in order of importance."""
-        last = self.looks[-1] if self.looks else None
-        silent = time.monotonic() - (last.at if last else self._begun)
-        wrong = (
-            [
-                f"all this is {format_duration(silent)} old, since the last look failed: {self.error}"
-                if last
-                else self.error
-            ]
+        last = self.snapshots[-1] if self.snapshots else None
+        age = time.monotonic() - (last.at if last else self._started_at)
+        alerts = (
+            [f"refresh failed; showing data from {format_duration(age)} ago: {self.error}" if last else self.error]
             if self.error
             else []
         )
         if last is None:
-            return Group(*_warnings(wrong or [f"waiting for the servers for {format_duration(silent)}"], height))
-        if not wrong and silent > 2 * PATIENCE_SECONDS:
-            wrong = [f"the servers have not answered for {format_duration(silent)}"]
-        wrong += [f"{each.what}: {each.do}" for each in problems(last.found)]
+            return Group(*_warnings(alerts or [f"waiting for the servers for {format_duration(age)}"], height))
+        if not alerts and age > 2 * RESPONSE_TIMEOUT_SECONDS:
+            alerts = [f"the servers have not responded for {format_duration(age)}"]
+        alerts += [f"{each.what}: {each.do}" for each in problems(last.found)]
         head = [self._title(last), *self._rates(width)]
-        warnings = _warnings(wrong, max(1, (height - len(head)) // 3))
+        warnings = _warnings(alerts, max(1, (height - len(head)) // 3))
         rest = height - len(head) - len(warnings)
         queues = _queues(last, width, max(0, rest // 3 if last.found.status.streams else rest))
         streams = _streams(last, width, rest - (queues.row_count + 1 if queues else 0))
@@ -96,9 +100,9 @@ class Screen:
         return Text(" · ".join(words), style="bold", no_wrap=True, overflow="ellipsis")
 
     def _rates(self, width: int) -> list[Text]:
-        rates = [each.rates for each in self.looks if each.rates]
+        rates = [each.rates for each in self.snapshots if each.rates]
         if not rates:
-            return [Text("events a second: after the next look")]
+            return [Text("events per second: available after the next refresh", no_wrap=True, overflow="ellipsis")]
         lines = []
         for name, values in (
             ("recorded", [each.recorded for each in rates]),
@@ -115,10 +119,10 @@ def _bars(values: Sequence[float]) -> str:
     return "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
 
 
-def _warnings(lines: Sequence[str], most: int) -> list[Text]:
-    shown = list(lines[:most])
-    if len(lines) > most:
-        shown[-1:] = [f"and {len(lines) - most + 1} more: see `outbox status` and `outbox doctor`"]
+def _warnings(lines: Sequence[str], limit: int) -> list[Text]:
+    shown = list(lines[:limit])
+    if len(lines) > limit:
+        shown[-1:] = [f"and {len(lines) - limit + 1} more: see `outbox status` and `outbox doctor`"]
     return [Text(f"! {plain(line)}", style="bold red", no_wrap=True, overflow="ellipsis") for line in shown]
 
 
@@ -161,7 +165,7 @@ def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
     """Return the group's backlog. Falls back to the relay's stored progress if Redis does not report it."""
     if group is None:
         return stream.unpublished or 0
-    left = left_for(group)
+    left = outstanding(group)
     return group.unacknowledged if left is None or stream.unpublished is None else left + stream.unpublished
 
 
@@ -190,9 +194,9 @@ def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
     for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
         stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))
-        aside = [
-            _number(None if all_of_them is None else sum(n for (at, _), n in all_of_them.items() if at == stream))
-            for all_of_them in (found.aside.waiting, found.aside.dead)
+        failures = [
+            _number(None if counts is None else sum(n for (at, _), n in counts.items() if at == stream))
+            for counts in (found.aside.waiting, found.aside.dead)
         ]
         rows.append(
             [
@@ -204,7 +208,7 @@ def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
                 _number(queue.counts["running"]),
                 _number(queue.counts["delayed"]),
                 _number(queue.orphaned),
-                *aside,
+                *failures,
             ]
         )
     return _table(_QUEUE_COLUMNS, rows, width, height)
@@ -243,21 +247,21 @@ def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) 
     screen = Screen(settings.schema_name)
     if not sys.stdout.isatty():
         console = Console(width=int(os.environ.get("COLUMNS") or _WIDTH), highlight=False)
-        screen.looks = [look_twice(settings, consumer_schema)]
+        screen.snapshots = [sample_rates(settings, consumer_schema)]
         console.print(screen)
         return
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # restore the terminal on SIGTERM too
     try:
         with (
-            _keys() as asked_to_end,
+            _keys() as wait_for_quit,
             Live(
                 get_renderable=lambda: screen, screen=True, refresh_per_second=2, console=Console(highlight=False)
             ) as live,
         ):
             while True:
-                screen.see(settings, consumer_schema)
+                screen.refresh(settings, consumer_schema)
                 live.refresh()
-                if asked_to_end(interval_seconds):
+                if wait_for_quit(interval_seconds):
                     return
     except KeyboardInterrupt:
         return

@@ -17,12 +17,12 @@ from outbox.cli import completion
 from outbox.cli.commands import (
     Json,
     WrongCommandLine,
-    still_at_it,
+    report_elapsed,
 )
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.cli.status_text import table_lines
 from outbox.operations.trace import Trace, newest_events
-from outbox.operations.trace import trace as traced
+from outbox.operations.trace import trace as trace_event
 from outbox.settings import (
     RelaySettings,
 )
@@ -56,13 +56,13 @@ def trace(
     Example: outbox trace --topic orders --key 9
     """
     if (id is None) == (topic is None and key is None):
-        raise WrongCommandLine("say which: the event's ID, or --topic, --key or both")
+        raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
     settings = relay_settings(schema)
     if id is None:
         _list_newest(settings, topic, key, seconds, as_json)
         return
-    with still_at_it("searching the outbox"):
-        found = traced(settings, id, consumer_schema_name(), payload=payload, search_seconds=seconds)
+    with report_elapsed("searching the outbox"):
+        found = trace_event(settings, id, consumer_schema_name(), payload=payload, search_seconds=seconds)
     if as_json:
         typer.echo(json.dumps(_trace_record(found), indent=2, default=str))
     else:
@@ -72,7 +72,7 @@ def trace(
 
 
 def _list_newest(settings: RelaySettings, topic: str | None, key: str | None, seconds: float, as_json: bool) -> None:
-    with still_at_it("searching the outbox"):
+    with report_elapsed("searching the outbox"):
         found = newest_events(settings, topic, key, search_seconds=seconds)
     if as_json:
         typer.echo(json.dumps([asdict(event) for event in found.events], indent=2, default=str))
@@ -89,9 +89,9 @@ def _list_newest(settings: RelaySettings, topic: str | None, key: str | None, se
         ]
         typer.echo("\n".join(table_lines(rows)))
     if not found.searched:
-        typer.echo("there was no time to search the rest of the outbox: --seconds", err=True)
+        typer.echo("the search timed out; increase --seconds to search older events", err=True)
     if not found.events:
-        typer.echo("no such event was found in the outbox", err=True)
+        typer.echo("no matching event was found in the outbox", err=True)
         raise typer.Exit(3)
 
 
@@ -112,7 +112,8 @@ _MARKS = {"done": " ", "open": "…", "wrong": "!", "unknown": "?"}
 def _trace_lines(found: Trace) -> Iterator[str]:
     event = found.event
     yield f"event {found.id}" + (
-        f"  {event.type} of topic {event.topic}, key {plain(event.key)}, version {'-' if event.version is None else event.version}"
+        f"  {event.type} of topic {event.topic}, key {plain(event.key)}, version "
+        f"{'-' if event.version is None else event.version}"
         if event
         else ""
     )

@@ -9,7 +9,7 @@ from outbox.store import (
     DatabaseFacts,
 )
 from outbox.text.formatting import format_duration
-from outbox.transport.base import ServerFacts
+from outbox.transport import ServerFacts
 
 
 def clocks(database: DatabaseFacts | None, servers: Sequence[ServerFacts], limits: Limits) -> Iterator[Finding]:
@@ -25,8 +25,8 @@ def clocks(database: DatabaseFacts | None, servers: Sequence[ServerFacts], limit
     if apart > limits.clock_seconds:
         yield warning(
             "clocks",
-            f"the clock of {last} is {format_duration(apart)} ahead of that of {first}",
-            "Let all machines keep time by NTP. Events are not lost by it, but ages and margins are wrong.",
+            f"clock skew: {last} is {format_duration(apart)} ahead of {first}",
+            "Synchronize the clocks with NTP. Skew does not lose events, but distorts ages and safety margins.",
         )
     elif len(ahead) > 1:
         yield ok("clocks", f"the clocks of {', '.join(ahead)} are {apart:.1f} s apart")

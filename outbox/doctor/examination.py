@@ -17,7 +17,7 @@ from outbox.store import (
     Connection,
     DatabaseFacts,
     database_facts,
-    keeps_session,
+    is_session_pooled,
 )
 from outbox.text.formatting import one_line
 from outbox.transport.router import Router
@@ -41,7 +41,7 @@ class Examination:
         self.findings: list[Finding] = []
         self.connection: Connection | None = None
 
-    def ask(self, query: Callable[[], T]) -> T | None:
+    def attempt(self, query: Callable[[], T]) -> T | None:
         """Return the result of `query`. On a server error, record a finding and return None."""
         connection = self.connection
         try:
@@ -53,29 +53,32 @@ class Examination:
             self._record_outage(
                 error(
                     "redis-unavailable",
-                    f"Redis does not do what is asked: {one_line(failure)}",
-                    "See that the server runs and that REDIS_URL (host, port, user, password) is right.",
+                    f"a Redis request failed: {one_line(failure)}",
+                    "Check that Redis is running, and the host, port, user and password in REDIS_URL.",
                 )
             )
         except psycopg.Error as failure:
             self._record_outage(
                 error(
                     "database-unavailable",
-                    f"PostgreSQL does not do what is asked: {one_line(failure)}",
-                    "See that the server runs and that DATABASE_URL (host, port, user, password, name) is right.",
+                    f"a PostgreSQL request failed: {one_line(failure)}",
+                    "Check that PostgreSQL is running, and the host, port, user, password and database in "
+                    "DATABASE_URL.",
                 )
             )
         return None
 
+    ask = attempt  # TRANSITION: use attempt
+
     def facts(self, connection: Connection, settings: Settings) -> DatabaseFacts | None:
         """Query the PostgreSQL server's properties, and use this connection for later checks."""
         self.connection = connection
-        facts = self.ask(lambda: database_facts(connection))
+        facts = self.attempt(lambda: database_facts(connection))
         if facts is None or not facts.pooled or not facts.transactions:
             return facts
         try:
             with closing(connect(settings, "doctor")) as other, schemas.answering(other, _POOLER_SECONDS):
-                return replace(facts, keeps_session=keeps_session(connection, other))
+                return replace(facts, keeps_session=is_session_pooled(connection, other))
         except psycopg.Error:  # the pooler has no second session available
             return facts
 
@@ -87,7 +90,7 @@ class Examination:
     def add(self, findings: Iterable[Finding]) -> bool:
         """Add findings. Return True if none is an error, so that dependent checks can run."""
         before = len(self.findings)
-        self.ask(lambda: self.findings.extend(findings))
+        self.attempt(lambda: self.findings.extend(findings))
         return all(finding.level != "error" for finding in self.findings[before:])
 
 

@@ -23,10 +23,11 @@ from outbox.store import (
     Store,
     StreamHead,
     moves,
-    reading,
+    read_only_transaction,
 )
+from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
-from outbox.transport.base import Marker, StreamInfo, StreamState, streams_of, topic_of
+from outbox.transport import Marker, StreamInfo, StreamState, streams_of, topic_of
 from outbox.transport.router import Router
 
 #: Maximum number of unsealed events scanned for their topics.
@@ -48,9 +49,9 @@ class PublishingState:
     """The publishing state according to PostgreSQL.
 
     Attributes:
-        outbox: See `Store.identity`.
+        outbox: See `Store.epochs.identity`.
         unsealed: Topics with unsealed events.
-        relays: See `Store.relays`.
+        relays: See `Store.status.relay_count`.
         moved: See `outbox.store.moves.Location.moved`.
     """
 
@@ -68,14 +69,14 @@ def check_outbox(
     yield upkeep_rights(connection, settings.schema_name, UPKEEP)
     yield partition_rights(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
-    with reading(connection):
-        heads, known.progress = store.heads(connection), store.progress(connection)
+    with read_only_transaction(connection):
+        heads, known.progress = store.batches.heads(connection), store.groups.progress(connection)
         known.published = PublishingState(
-            store.identity(connection),
-            store.epoch(connection),
+            store.epochs.identity(connection),
+            store.epochs.current(connection),
             heads,
-            store.unsealed(connection, _MAX_UNSEALED),
-            store.relays(connection),
+            store.status.unsealed(connection, _MAX_UNSEALED),
+            store.status.relay_count(connection),
             moves.locate(connection, store.schema).moved,
         )
     known.streams = [head.stream for head in heads]
@@ -88,55 +89,59 @@ def check_retention(
     """Check that ledger retention covers the period in which an event can be redelivered."""
     stream_seconds = math.ceil(settings.stream_keep_seconds)
     needed = StreamInfo(None, settings.retention_seconds, None, stream_seconds).remember_seconds or 0
-    with reading(connection):
+    with read_only_transaction(connection):
         ledgers = [
             found
             for found in consumer_extension().subscriptions(connection, consumer_schema) or ()
             if found[1] in topics
         ]
     what = (
-        f"events are kept for {format_duration(settings.retention_seconds)} (OUTBOX_RETENTION_SECONDS) and stay in streams for "
-        f"{format_duration(stream_seconds)} (OUTBOX_STREAM_KEEP_SECONDS): ledgers must remember for {math.ceil(needed / 86_400)} days "
-        "(CONSUMER_LEDGER_RETENTION_DAYS)"
+        f"events are retained for {format_duration(settings.retention_seconds)} (OUTBOX_RETENTION_SECONDS) and stay "
+        f"in streams for {format_duration(stream_seconds)} (OUTBOX_STREAM_KEEP_SECONDS): ledger retention must be at "
+        f"least {math.ceil(needed / 86400)} days (CONSUMER_LEDGER_RETENTION_DAYS)"
     )
     short = [(consumer, seconds) for consumer, _, seconds in ledgers if seconds < needed]
     for consumer, seconds in dict.fromkeys(short):
         yield error(
             "retention",
-            f"{what}, that of consumer {consumer} does for {format_duration(seconds)}: an event that comes again could be "
-            "applied again, and the consumer stops",
-            "Let it remember for longer first, or lower the other two. If it is gone for good: outbox drop-group "
-            f"{consumer}, then consumer forget {consumer}.",
+            f"{what}, but is {format_duration(seconds)} for consumer {consumer}: the consumer stops, because a "
+            "redelivered event could be applied twice",
+            "Raise the ledger retention first, or lower the other two settings. If the consumer is decommissioned, "
+            f"run outbox drop-group {consumer}, then consumer forget {consumer}.",
         )
     if not short:
-        seen = len({consumer for consumer, _, _ in ledgers})
-        yield ok("retention", f"{what}; those of {seen} consumers in this database do" if seen else what)
+        consumers = len({consumer for consumer, _, _ in ledgers})
+        yield ok(
+            "retention",
+            f"{what}; verified for {format_count(consumers, 'consumer')} in this database" if consumers else what,
+        )
 
 
 def _partitions(connection: Connection, store: Store, settings: RelaySettings) -> Iterator[Finding]:
-    most = MOVED_ROWS + 1
-    with reading(connection):
-        ahead, (_, newest) = store.positions_ahead(connection), store.positions(connection)
-        held = store.rows_in_default(connection, most)
-        present = store.partitions(connection)
+    limit = MOVED_ROWS + 1
+    with read_only_transaction(connection):
+        ahead, (_, newest) = store.partitions.positions_ahead(connection), store.events.positions(connection)
+        held = store.partitions.rows_in_default(connection, limit)
+        present = store.partitions.all(connection)
     yield from partitions(present, settings.schema_name, "outbox")
     if not newest:
-        yield ok("partitions-ahead", "the outbox is empty; the relay makes partitions for what comes")
+        yield ok("partitions-ahead", "the outbox is empty; the relay creates partitions as needed")
     elif ahead < settings.partition_rows:
         yield warning(
             "partitions-ahead",
-            f"partitions of the outbox reach {max(ahead, 0)} events ahead",
-            "Start a relay, which makes them every few seconds; if one runs, see its log and partition-rights.",
+            f"the outbox partitions have capacity for {format_count(max(ahead, 0), 'more event')}",
+            "Start a relay, which creates partitions every few seconds. If one is running, check its log and the "
+            "partition-rights finding.",
         )
     else:
-        yield ok("partitions-ahead", f"partitions of the outbox reach {ahead} events ahead")
+        yield ok("partitions-ahead", f"the outbox partitions have capacity for {format_count(ahead, 'more event')}")
     if held:
-        shown = f"more than {MOVED_ROWS}" if held == most else str(held)
+        shown = f"more than {MOVED_ROWS}" if held == limit else str(held)
         yield warning(
             "default-partition",
             f"{shown} events are in outbox_default",
-            "Nothing is lost. The relay moves up to 10,000 of a range when it makes their partition; more are removed row "
-            "by row once they are older than OUTBOX_RETENTION_SECONDS. See that partitions are made ahead.",
+            "No events are lost. The relay moves up to 10,000 rows into each partition that it creates. Larger "
+            "ranges are deleted row by row after OUTBOX_RETENTION_SECONDS. Check the partitions-ahead finding.",
         )
     elif held is not None:
         yield ok("default-partition", "outbox_default is empty")
@@ -144,16 +149,16 @@ def _partitions(connection: Connection, store: Store, settings: RelaySettings) -
 
 def _lanes(heads: Sequence[StreamHead], settings: RelaySettings) -> Iterator[Finding]:
     lanes = {topic_of(head.stream): head.lanes for head in sorted(heads, key=lambda head: head.seq)}
-    wrong = {topic: count for topic, count in lanes.items() if count != settings.lanes.get(topic, 1)}
-    for topic, count in wrong.items():
+    mismatched = {topic: count for topic, count in lanes.items() if count != settings.lanes.get(topic, 1)}
+    for topic, count in mismatched.items():
         yield error(
             "lanes",
-            f"topic {topic} is spread over {count} lanes, OUTBOX_LANES says {settings.lanes.get(topic, 1)}: no "
-            "relay starts with that",
-            "Set OUTBOX_LANES as it was, for relay and consumers; for other lanes use a new topic.",
+            f"topic {topic} has {format_count(count, 'lane')}, but OUTBOX_LANES specifies "
+            f"{settings.lanes.get(topic, 1)}: the relay will not start",
+            "Restore OUTBOX_LANES for the relay and consumers. To change the number of lanes, use a new topic.",
         )
-    if not wrong:
-        yield ok("lanes", f"OUTBOX_LANES agrees with the {len(lanes)} topics published so far")
+    if not mismatched:
+        yield ok("lanes", f"OUTBOX_LANES matches the {format_count(len(lanes), 'published topic')}")
 
 
 def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limits) -> Iterator[Finding]:
@@ -168,22 +173,27 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
         if not found:
             yield warning(
                 "group-missing",
-                f"group {group.name} of stream {group.stream} is not in Redis, and {group.events} events "
-                "wait for it; nothing is trimmed meanwhile",
-                "Start the consumer, which makes it again; `outbox drop-group` if the consumer is gone for good.",
+                f"group {group.name} of stream {group.stream} is missing from Redis and has "
+                f"{format_count(group.events, 'unacknowledged event')}; the stream cannot be trimmed",
+                "Start the consumer to recreate the group. If it is decommissioned, run `outbox drop-group`.",
             )
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(
                 "group-silent",
-                f"group {group.name} has acknowledged nothing of stream {group.stream} for "
-                f"{format_duration(group.silent_seconds)}, and {group.events} events wait for it; they are not trimmed",
-                "See that the consumer runs and look into its log; `outbox drop-group` if it is gone for good.",
+                f"group {group.name} has made no progress on stream {group.stream} for "
+                f"{format_duration(group.silent_seconds)}; {format_count(group.events, 'unacknowledged event')} "
+                "cannot be trimmed",
+                "Check that the consumer is running, and read its log. If it is decommissioned, run `outbox "
+                "drop-group`.",
             )
         else:
             healthy += 1
     if healthy == len(progress):
         yield ok(
-            "groups", f"{healthy} groups of streams are there and go on" if healthy else "no group has been seen yet"
+            "groups",
+            f"{format_count(healthy, 'consumer group')} checked; none is missing or stalled"
+            if healthy
+            else "no consumer groups are registered yet",
         )
 
 
@@ -197,30 +207,31 @@ def check_publishing(
     for stream, found in markers.items():
         if isinstance(found, OtherOutbox):
             yield stream_unusable(stream, found)
-    waits = known.unsealed or any(
+    unpublished = known.unsealed or any(
         found is None or (isinstance(found, Marker) and found.seq < newest[stream])
         for stream, found in markers.items()
         if stream in newest
     )
-    if why := stale(markers, known.epoch):
-        yield error("stale-relay", *split_remedy(why))
+    if reason := stale(markers, known.epoch):
+        yield error("stale-relay", *split_remedy(reason))
     elif known.moved:
         yield warning("relay-missing", *split_remedy(moves.NOT_ADOPTED))
-    elif known.relays == 0 and waits:
+    elif known.relays == 0 and unpublished:
         yield warning(
-            "relay-missing", "events wait to be published, and no relay is connected", "Start one: outbox relay"
+            "relay-missing", "there are unpublished events and no relay is connected", "Start one: outbox relay"
         )
     elif known.relays is not None:
         yield ok(
-            "relay-missing", f"{known.relays} relays are connected{'' if waits else ', and nothing waits for one'}"
+            "relay-missing",
+            f"{format_count(known.relays, 'relay')} connected{'' if unpublished else ', no unpublished events'}",
         )
     unread = _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)])
     unread = unread - {topic_of(group.stream) for group in groups}  # group-missing covers these
     for topic in sorted(unread):
         yield warning(
             "topic-unread",
-            f"nobody reads topic {topic}, which has events: no consumer has ever asked for them",
-            "Start its consumer; if there is one, compare the names of the topic on both sides, letter by letter.",
+            f"topic {topic} has events but no consumer group",
+            "Start a consumer. If one is running, check that it spells the topic exactly as the producer does.",
         )
     if not unread:
         yield ok("topic-unread", "every topic with events has a consumer")

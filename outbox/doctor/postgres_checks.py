@@ -12,13 +12,14 @@ from outbox.store import (
     Connection,
     DatabaseFacts,
     OpenTransaction,
-    lacking,
     may_partition,
+    missing_privileges,
     open_transactions,
     prepared_transactions,
-    reading,
+    read_only_transaction,
     unused_slots,
 )
+from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 
 
@@ -27,40 +28,44 @@ def database(facts: DatabaseFacts) -> Iterator[Finding]:
     major = facts.version // 10_000
     lowest, highest = schemas.TRIED
     if major < lowest:
-        yield error("database-version", f"PostgreSQL is {major}", f"Upgrade it: {lowest} to {highest} are supported.")
+        yield error(
+            "database-version",
+            f"PostgreSQL version {major}",
+            f"Upgrade PostgreSQL: versions {lowest} to {highest} are supported.",
+        )
     elif major > highest:
         yield warning(
             "database-version",
-            f"PostgreSQL is {major}, newer than this program",
-            f"Look for a newer version of this program: it was tested with {lowest} to {highest}.",
+            f"PostgreSQL version {major} is newer than the tested versions",
+            f"Check for a newer release of outbox-consumer. This one was tested with PostgreSQL {lowest} to {highest}.",
         )
     else:
-        yield ok("database-version", f"PostgreSQL is {major}")
+        yield ok("database-version", f"PostgreSQL version {major}")
     if facts.in_recovery or facts.read_only:
         why = "a standby" if facts.in_recovery else "read-only (default_transaction_read_only)"
-        yield error("database-writable", f"this database is {why}", "Let DATABASE_URL lead to the primary.")
+        yield error("database-writable", f"this database is {why}", "Point DATABASE_URL at the primary.")
     else:
-        yield ok("database-writable", "the database can be written to")
+        yield ok("database-writable", "the database is writable")
     if facts.fsync:
         yield ok("database-fsync", "fsync is on")
     else:
         yield error(
             "database-fsync",
-            "fsync is off: a crash of the machine can lose or garble everything",
-            "Set fsync = on, except where the data is worth nothing.",
+            "fsync is off: a machine crash can lose or corrupt data",
+            "Set fsync = on unless the data is disposable.",
         )
     if facts.synchronous_commit == "off":
         yield warning(
             "database-synchronous-commit",
-            "synchronous_commit is off: a crash can lose commits of the last moments, even those already published",
-            "Set it on (the default) for this role and for the producers.",
+            "synchronous_commit is off: a crash can lose recent commits, even if their events were published",
+            "Set synchronous_commit = on (the default) for this role and for the producers.",
         )
     else:
         yield ok("database-synchronous-commit", f"synchronous_commit is {facts.synchronous_commit}")
     if facts.transactions:
         mode = {True: "session", False: "transaction", None: "session or transaction"}[facts.keeps_session]
-        how = f"through a pooler in {mode} mode, which is fine" if facts.pooled else "directly"
-        yield ok("database-pooler", f"the server is reached {how}")
+        how = f"through a pooler in {mode} mode, which is supported" if facts.pooled else "directly"
+        yield ok("database-pooler", f"connected to PostgreSQL {how}")
     else:
         do = schemas.CHANGE_POOLING
         yield error("database-pooler", schemas.STATEMENT_POOLING, f"{do[:1].upper()}{do[1:]}.")
@@ -68,61 +73,63 @@ def database(facts: DatabaseFacts) -> Iterator[Finding]:
 
 def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -> Iterator[Finding]:
     """Check the oldest snapshot and anything else that can block VACUUM or partition maintenance."""
-    with reading(connection):
+    with read_only_transaction(connection):
         found = open_transactions(connection)
         prepared = prepared_transactions(connection)
         slots = unused_slots(connection)
     if not facts.sees_sessions:
         yield warning(
             "sessions-hidden",
-            "this role does not see what other roles' sessions do, so those are not looked at",
+            "this role cannot see the sessions of other roles, so they were not checked",
             "GRANT pg_read_all_stats to this role.",
         )
     else:
-        yield ok("sessions-hidden", "this role sees what other roles' sessions do")
+        yield ok("sessions-hidden", "this role can see the sessions of other roles")
     yield _oldest_snapshot([transaction for transaction in found if transaction.holds], limits)
     idle = [t for t in found if t.idle_seconds is not None and t.idle_seconds >= limits.idle_seconds]
     for transaction in idle:
         yield warning(
             "idle-in-transaction",
-            f"{_describe_session(transaction)} has been idle in a transaction for {format_duration(transaction.idle_seconds or 0)}: its locks "
-            "may keep partitions from being made and dropped",
-            f"Make it commit; or end it: SELECT pg_terminate_backend({transaction.pid}); set "
-            "idle_in_transaction_session_timeout against the next one.",
+            f"{_describe_session(transaction)} has been idle in a transaction for "
+            f"{format_duration(transaction.idle_seconds or 0)}: its locks can block partition maintenance",
+            f"Commit the transaction, or run SELECT pg_terminate_backend({transaction.pid}). Set "
+            "idle_in_transaction_session_timeout to prevent this.",
         )
     if not idle:
         yield ok(
-            "idle-in-transaction", f"no session is idle in a transaction for {format_duration(limits.idle_seconds)}"
+            "idle-in-transaction",
+            f"no session has been idle in a transaction for {format_duration(limits.idle_seconds)} or longer",
         )
     for gid, owner, seconds in prepared:
         yield warning(
             "prepared-transaction",
-            f"transaction {gid!r} of {owner} was prepared {format_duration(seconds)} ago and holds its locks and snapshot",
-            "Ask its transaction manager; or COMMIT PREPARED or ROLLBACK PREPARED it.",
+            f"transaction {gid!r} of {owner} was prepared {format_duration(seconds)} ago and holds its locks and "
+            "snapshot",
+            "Resolve it in its transaction manager, or with COMMIT PREPARED or ROLLBACK PREPARED.",
         )
     if not prepared:
         yield ok("prepared-transaction", "no prepared transactions")
     for slot in slots:
         yield warning(
             "unused-slot",
-            f"nobody reads replication slot {slot!r}, which keeps WAL and perhaps dead rows",
-            "Start its reader again, or SELECT pg_drop_replication_slot(…).",
+            f"replication slot {slot!r} is inactive: it retains WAL and can block VACUUM",
+            "Restart the slot's client, or run SELECT pg_drop_replication_slot(…).",
         )
     if not slots:
-        yield ok("unused-slot", "no replication slot is without a reader")
+        yield ok("unused-slot", "no inactive replication slots")
 
 
 def _oldest_snapshot(holders: Sequence[OpenTransaction], limits: Limits) -> Finding:
     if not holders:
-        return ok("oldest-snapshot", "nobody holds a snapshot")
+        return ok("oldest-snapshot", "no session holds a snapshot")
     oldest = holders[0]
     what = f"the oldest snapshot is {format_duration(oldest.seconds)} old, held by {_describe_session(oldest)}"
     if oldest.seconds < limits.transaction_seconds:
         return ok("oldest-snapshot", what)
     return warning(
         "oldest-snapshot",
-        f"{what}; the relay goes on, but VACUUM removes nothing that died since, anywhere in the database",
-        f"Make it commit, or end it: SELECT pg_terminate_backend({oldest.pid}).",
+        f"{what}; publishing continues, but VACUUM cannot remove newer dead rows from any table",
+        f"Commit the transaction, or run SELECT pg_terminate_backend({oldest.pid}).",
     )
 
 
@@ -133,50 +140,50 @@ def _describe_session(transaction: OpenTransaction) -> str:
 
 def tables(connection: Connection, branch: schemas.Branch, schema: str, wanted: Mapping[str, str]) -> Iterator[Finding]:
     """Check the schema revision and the `wanted` table privileges."""
-    with reading(connection):
-        missing = lacking(connection, schema, wanted)
+    with read_only_transaction(connection):
+        missing = missing_privileges(connection, schema, wanted)
     if missing:
         yield error(
             "database-rights",
             f"this role lacks {', '.join(missing)}",
-            f"GRANT it, in schema {schema}: `{branch} roles` prints how.",
+            f"Grant these privileges in schema {schema}. `{branch} roles` prints the statements.",
         )
         return
     try:
-        with reading(connection):
+        with read_only_transaction(connection):
             revision = schemas.check_revision(connection, branch, schema)
     except (SchemaError, SettingsError) as failure:
         what, _, do = str(failure).partition("; ")
         yield error("schema-revision", what, f"{do[:1].upper()}{do[1:]}.")
         return
-    yield ok("database-rights", f"this role has its rights on the tables of {branch}")
-    yield ok("schema-revision", f"the tables of {branch} in schema {schema} are at revision {revision}")
+    yield ok("database-rights", f"this role has the required privileges on the {branch} tables")
+    yield ok("schema-revision", f"the {branch} tables in schema {schema} are at revision {revision}")
 
 
 def upkeep_rights(connection: Connection, schema: str, wanted: Mapping[str, str]) -> Finding:
     """Check the `wanted` privileges, which are needed only to purge old data."""
-    with reading(connection):
-        missing = lacking(connection, schema, wanted)
+    with read_only_transaction(connection):
+        missing = missing_privileges(connection, schema, wanted)
     if not missing:
-        return ok("upkeep-rights", "this role may remove what is old")
+        return ok("upkeep-rights", "this role can purge expired rows")
     return warning(
         "upkeep-rights",
-        f"this role lacks {', '.join(missing)}: it works, but what is old cannot be removed",
-        f"GRANT it, in schema {schema}.",
+        f"this role lacks {', '.join(missing)}: expired rows cannot be purged",
+        f"Grant these privileges in schema {schema}.",
     )
 
 
 def partition_rights(connection: Connection, schema: str, table: str) -> Finding:
     """Check that this role can create and drop partitions."""
-    with reading(connection):
+    with read_only_transaction(connection):
         allowed = may_partition(connection, schema, table)
     if allowed:
-        return ok("partition-rights", f"this role can make and drop partitions of {table}")
+        return ok("partition-rights", f"this role can create and drop partitions of {table}")
     return warning(
         "partition-rights",
-        f"this role can neither make nor drop partitions of {table}: rows pile up in {table}_default",
-        f"Make it (a member of) the owner of {table} and its partitions, GRANT CREATE on schema {schema}, and EXECUTE on the function of "
-        f"the table's trigger, if it has one.",
+        f"this role cannot create or drop partitions of {table}: rows accumulate in {table}_default",
+        f"Make this role the owner of {table} and its partitions, or a member of the owning role. Grant it CREATE on "
+        f"schema {schema} and EXECUTE on the table's trigger function, if any.",
     )
 
 
@@ -186,17 +193,18 @@ def partitions(present: Sequence[Partition], schema: str, table: str) -> Iterato
     if not any(found.default for found in present):
         yield error(
             "default-partition-missing",
-            f"{table} has no default partition: a row that no other one takes is refused, and its transaction fails",
-            f"Attach what was detached (ALTER TABLE {shown} ATTACH PARTITION {shown}_default DEFAULT), or make one (CREATE "
-            f"TABLE {shown}_default PARTITION OF {shown} DEFAULT).",
+            f"{table} has no default partition: inserting a row outside the existing partitions fails its transaction",
+            f"Reattach it (ALTER TABLE {shown} ATTACH PARTITION {shown}_default DEFAULT) or create it (CREATE TABLE "
+            f"{shown}_default PARTITION OF {shown} DEFAULT).",
         )
     else:
-        yield ok("default-partition-missing", f"{table} has its default partition")
+        yield ok("default-partition-missing", f"{table} has a default partition")
     if names := [f"{found.schema}.{found.name}" for found in present if not (found.ours or found.default)]:
         yield warning(
             "foreign-partitions",
-            f"{len(names)} partitions of {table} are not as they were made: {', '.join(names[:5])}",
-            "They have a name, schema, kind or owner of their own. They are used like the others, but never dropped for their age: detach or drop them when nobody needs their rows.",
+            f"{table} has {format_count(len(names), 'unmanaged partition')}: {', '.join(names[:5])}",
+            "Partitions with a different name, schema, kind or owner are used, but never dropped by retention. "
+            "Detach or drop them when their rows are no longer needed.",
         )
     else:
-        yield ok("foreign-partitions", f"all partitions of {table} are as they were made")
+        yield ok("foreign-partitions", f"all partitions of {table} are managed automatically")

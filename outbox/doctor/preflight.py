@@ -24,7 +24,7 @@ _SHUTDOWN_SECONDS = 0.2
 
 
 @contextlib.contextmanager
-def examined(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> Iterator[None]:
+def startup_checks(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> Iterator[None]:
     """Run the startup checks once: before the block if `strict`, otherwise concurrently with it.
 
     Args:
@@ -59,12 +59,12 @@ def examine(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop)
     if strict:
         if unsafe := _check_until_available(check, stopping, strict=True):
             found = "; ".join(f"{finding.code}: {finding.what} -> {finding.do}" for finding in unsafe)
-            raise NotStarted(f"not started, since it is to be strict (--strict) and there is danger: {found}")
+            raise NotStarted(f"not started: unsafe configuration in strict mode (--strict): {found}")
         return
     try:
         _check_until_available(check, stopping, strict=False)
     except Exception:  # a broken check must not stop the process
-        _log.exception("the check at the start failed", extra={"action": "start_check_failed"})
+        _log.exception("the startup check failed", extra={"action": "start_check_failed"})
 
 
 def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *, strict: bool) -> list[Finding]:
@@ -82,7 +82,7 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
                 unsafe[finding.code] = finding
                 if not strict:
                     _log.warning(
-                        "start check: %s: %s -> %s",
+                        "startup check: %s: %s -> %s",
                         finding.code,
                         finding.what,
                         finding.do,
@@ -91,13 +91,15 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
         missing = [finding for finding in findings if is_outage(finding)]
         if not missing or (strict and unsafe):
             if not unsafe:
-                _log.info("start check: no danger found", extra={"action": "start_checked"})
+                _log.info("startup check passed", extra={"action": "start_checked"})
             break
         for finding in missing:
             if strict and finding.code not in waiting:
                 waiting.add(finding.code)
                 _log.warning(
-                    "start check waits, nothing is started before: %s", finding.what, extra={"action": "start_waits"}
+                    "startup is delayed until the server is available: %s",
+                    finding.what,
+                    extra={"action": "start_waits"},
                 )
         stopping.wait(delay)
         delay = min(2 * delay, _MAX_STRICT_DELAY_SECONDS if strict else _MAX_DELAY_SECONDS)

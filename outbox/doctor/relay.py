@@ -16,7 +16,7 @@ from outbox.store import (
     Connection,
     Store,
 )
-from outbox.transport.base import topic_of
+from outbox.transport import topic_of
 
 
 def examine(settings: RelaySettings, limits: Limits | None = None, consumer_schema: str = "public") -> list[Finding]:
@@ -27,7 +27,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
     """
     examination, limits = Examination(), limits or Limits()
     known = OutboxFacts()
-    connection = examination.ask(lambda: connect(settings, "outbox doctor"))
+    connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
     if connection is not None:
         with closing(connection):
             _check_database(examination, connection, settings, limits, known, consumer_schema)

@@ -22,7 +22,7 @@ from outbox.operations.models import (
     Status,
     StreamStatus,
 )
-from outbox.operations.monitoring import aside, overview, redis_memory
+from outbox.operations.monitoring import failure_counts, overview, redis_memory
 from outbox.operations.queue_status import queues
 from outbox.operations.stream_status import status
 
@@ -34,8 +34,8 @@ __all__ = [
     "SideStreamStatus",
     "Status",
     "StreamStatus",
-    "aside",
     "drop_group",
+    "failure_counts",
     "new_epoch",
     "opened",
     "overview",
@@ -43,3 +43,6 @@ __all__ = [
     "redis_memory",
     "status",
 ]
+
+
+aside = failure_counts  # TRANSITION: use failure_counts

@@ -9,8 +9,7 @@ from outbox.errors import SettingsError, StreamUnusable, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.settings import RelaySettings
-from outbox.transport import Transport
-from outbox.transport.base import streams_of
+from outbox.transport import Transport, streams_of
 
 _DROP_ATTEMPTS, _DROP_DELAY_SECONDS = 20, 0.25
 #: A group that polled within this period is active. Consumers poll at least every 30 seconds.
@@ -30,21 +29,21 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
     streams: set[str] = set()
     with opened(settings) as (store, connection, transport):
         # Try every stream: relays may not have seen the group yet, and they do not persist invalid names.
-        candidates = {head.stream for head in store.heads(connection)}
-        candidates |= {group.stream for group in store.groups(connection) if group.name == name}
+        candidates = {head.stream for head in store.batches.heads(connection)}
+        candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
         if not force:
             _require_inactive(transport, name, sorted(candidates))
         for _ in range(_DROP_ATTEMPTS):
-            candidates |= {group.stream for group in store.groups(connection) if group.name == name}
+            candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
             found = {stream for stream in sorted(candidates) if transport.drop_group(name, stream)}
-            found.update(store.drop_group(connection, name))
+            found.update(store.groups.drop(connection, name))
             if not found:
                 break
             streams |= found
             candidates = found
             time.sleep(_DROP_DELAY_SECONDS)  # a relay that has just seen the group may register it again
     if not streams:
-        raise SettingsError(f"there is no group {name!r}; `outbox status` lists them")
+        raise SettingsError(f"group {name!r} does not exist; `outbox status` lists the groups")
     return sorted(streams)
 
 
@@ -54,8 +53,9 @@ def _require_inactive(transport: Transport, name: str, streams: list[str]) -> No
             for group in transport.inspect(stream).groups:
                 if group.name == name and group.idle_seconds is not None and group.idle_seconds < _ACTIVE_SECONDS:
                     raise SettingsError(
-                        f"a process of group {name!r} asked for events of stream {stream} {group.idle_seconds:.0f} s ago: it is "
-                        "not gone, and would lose what it has not acknowledged. Stop it and come back in a minute, or say --force"
+                        f"group {name!r} is active: it polled stream {stream} {group.idle_seconds:.0f} s ago and "
+                        "would lose its unacknowledged events. Stop the consumer and retry in a minute, or use "
+                        "--force"
                     )
 
 
@@ -66,14 +66,14 @@ def new_epoch(settings: RelaySettings) -> int:
         TransportError: A stream cannot be inspected.
     """
     with opened(settings) as (store, connection, transport):
-        streams = {head.stream for head in store.heads(connection)}
-        for topic in store.unsealed(connection, STATUS_COUNT_LIMIT):
+        streams = {head.stream for head in store.batches.heads(connection)}
+        for topic in store.status.unsealed(connection, STATUS_COUNT_LIMIT):
             streams.update(streams_of(topic, settings.lanes.get(topic, 1)))
-        epochs = [store.epoch(connection)]
+        epochs = [store.epochs.current(connection)]
         for found in transport.markers(sorted(streams)).values() if streams else ():
             if isinstance(found, TransportError):
                 raise found
             epochs.append(found.epoch if found else 0)
-        store.open_epoch(connection, max(epochs) + 1)
-        transport.own(sorted(streams), store.identity(connection))
+        store.epochs.open(connection, max(epochs) + 1)
+        transport.own(sorted(streams), store.epochs.identity(connection))
         return max(epochs) + 1

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from outbox.transport.base import QueueState
+from outbox.transport import QueueState
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,11 +15,12 @@ from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_stat
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, open_transactions, prepared_transactions
-from outbox.transport import Router
-from outbox.transport.base import queue_of
+from outbox.transport import Router, queue_of
 
 
-def aside(settings: Settings, consumer_schema: str, seconds: float = DATABASE_TIMEOUT_SECONDS) -> FailureCounts:
+def failure_counts(
+    settings: Settings, consumer_schema: str, seconds: float = DATABASE_TIMEOUT_SECONDS
+) -> FailureCounts:
     """Count dead letters and waiting events. Read-only.
 
     Raises:
@@ -68,13 +69,15 @@ def overview(
     with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
         found, known = collect_status(store, connection, transport, consumer_schema, seconds, MONITORING_COUNT_LIMIT)
         with schemas.answering(connection, seconds):
-            sizes = store.sizes(connection, consumer_schema)  # TRANSITION: use the outbox tables' sizes only
+            sizes = store.status.sizes(connection)
             sizes |= consumer_extension().table_sizes(connection, consumer_schema)
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
             ages = [open_since.seconds for open_since in open_transactions(connection)]
             ages += [age for _, _, age in prepared_transactions(connection)]
             parts = {(each.stream, since[each.stream], each.batch) for each in found.streams if each.stream in since}
-            sealed = {stream: events for (stream, _, _), (events, _) in store.shares(connection, parts).items()}
+            sealed = {
+                stream: events for (stream, _, _), (events, _) in store.batches.range_totals(connection, parts).items()
+            }
         queues = None
         if not found.redis_error:
             recorded = [queue_of(stream.stream) for stream in found.streams if is_queue(stream.stream)]

@@ -11,8 +11,7 @@ from outbox.operations.models import QueueStatus
 from outbox.operations.stream_status import count_failures, groups_by_stream
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
-from outbox.transport import Marker
-from outbox.transport.base import queue_of
+from outbox.transport import Marker, queue_of
 
 
 def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[QueueStatus]:
@@ -28,8 +27,8 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
     """
     with opened(settings, database_seconds=DATABASE_TIMEOUT_SECONDS) as (store, connection, transport):
         with schemas.answering(connection, DATABASE_TIMEOUT_SECONDS):
-            recorded = [head.stream for head in store.heads(connection) if is_queue(head.stream)]
-            groups = groups_by_stream(store.groups(connection))
+            recorded = [head.stream for head in store.batches.heads(connection) if is_queue(head.stream)]
+            groups = groups_by_stream(store.groups.all(connection))
             dead, waiting = map(_by_queue, count_failures(connection, consumer_schema))
         markers = transport.markers(recorded) if recorded else {}
         statuses = []

@@ -16,10 +16,11 @@ from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Overview, StreamStatus, overview
 from outbox.settings import RelaySettings
 from outbox.store.moves import NOT_ADOPTED
+from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 
 #: Response timeout after which PostgreSQL is reported as unavailable.
-PATIENCE_SECONDS: Final = 5.0
+RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 #: Backlog ages above which the relay and a consumer, respectively, are reported as behind.
 _LATE_SECONDS, BEHIND_SECONDS = 10.0, 60.0
 
@@ -48,7 +49,7 @@ class StatusSnapshot:
     rates: Rates | None
 
 
-def look(
+def take_snapshot(
     settings: RelaySettings, consumer_schema: str = "public", before: StatusSnapshot | None = None
 ) -> StatusSnapshot:
     """Take a status snapshot.
@@ -60,16 +61,16 @@ def look(
         SchemaError, psycopg.Error: See `outbox.operations.status`.
     """
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
-    found = overview(settings, consumer_schema, PATIENCE_SECONDS, since)
+    found = overview(settings, consumer_schema, RESPONSE_TIMEOUT_SECONDS, since)
     at = time.monotonic()
     return StatusSnapshot(at, found, _rates(before.found, found, at - before.at) if before else None)
 
 
-def look_twice(settings: RelaySettings, consumer_schema: str = "public") -> StatusSnapshot:
+def sample_rates(settings: RelaySettings, consumer_schema: str = "public") -> StatusSnapshot:
     """Take a snapshot with rates measured over one second."""
-    first = look(settings, consumer_schema)
+    first = take_snapshot(settings, consumer_schema)
     time.sleep(1)
-    return look(settings, consumer_schema, first)
+    return take_snapshot(settings, consumer_schema, first)
 
 
 def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
@@ -84,9 +85,9 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
             continue
         new = max(0, sealed + old.unpublished - stream.unpublished)
         published += new
-        left = {group.name: left_for(group) for group in old.groups}
+        left = {group.name: outstanding(group) for group in old.groups}
         for group in stream.groups:
-            was, rest = left.get(group.name), left_for(group)
+            was, rest = left.get(group.name), outstanding(group)
             if was is not None and rest is not None:
                 applied[stream.stream, group.name] = max(0, new + was - rest) / seconds
     return Rates(max(0.0, recorded) / seconds, published / seconds, applied)
@@ -97,7 +98,7 @@ def unsealed(found: Overview) -> int:
     return sum(count for count, _ in found.status.unsealed.values())
 
 
-def left_for(group: GroupStatus) -> int | None:
+def outstanding(group: GroupStatus) -> int | None:
     """Count the group's undelivered and pending events, or return None if unknown."""
     return None if group.undelivered is None else group.undelivered + group.pending
 
@@ -109,8 +110,8 @@ def problems(found: Overview) -> list[Finding]:
         seen.append(
             warning(
                 "oldest-transaction",
-                f"a transaction is open for {format_duration(found.oldest_transaction_seconds)}",
-                "See: outbox doctor",
+                f"a transaction has been open for {format_duration(found.oldest_transaction_seconds)}",
+                "Run: outbox doctor",
             )
         )
     return sorted(seen, key=lambda finding: finding.level != "error")
@@ -121,8 +122,8 @@ def _relay_problems(found: Overview) -> Iterator[Finding]:
     if status.redis_error:
         yield error(
             "redis-unavailable",
-            f"Redis does not answer: {status.redis_error}",
-            "Nothing is lost, the outbox keeps it. See that the server runs, and REDIS_URL.",
+            f"Redis is unavailable: {status.redis_error}",
+            "Events remain in the outbox. Check that Redis is running and REDIS_URL is correct.",
         )
     if status.stale:
         yield error("stale-relay", *split_remedy(status.stale))
@@ -135,21 +136,23 @@ def _relay_problems(found: Overview) -> Iterator[Finding]:
             yield _pause(stream)
         if stream.error and stream.error != status.redis_error:
             what = f"stream {stream.stream} cannot be used: {stream.error}"
-            yield error("stream-unusable", *split_remedy(what, "See: outbox doctor"))
+            yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
     late = [age for _, age in status.unsealed.values()]
     late += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished]
     if late and max(late) > _LATE_SECONDS and status.relays != 0 and not status.redis_error:
         yield error(
-            "backlog-old", f"events wait for the relay for {format_duration(max(late))}", "See the log of the relay."
+            "backlog-old",
+            f"the oldest unpublished event has waited for {format_duration(max(late))}",
+            "Check the relay's log.",
         )
 
 
 def _pause(stream: StreamStatus) -> Finding:
     do = {
-        "length": "A consumer is behind or gone: start it, or outbox drop-group if it is gone for good.",
-        "memory": "Redis is nearly full: see what takes the room, or raise its maxmemory.",
+        "length": "A consumer is slow or stopped. Start it or, if it is decommissioned, run: outbox drop-group",
+        "memory": "Redis is low on memory. Free memory or raise maxmemory.",
     }
-    what = f"stream {stream.stream} is paused ({stream.paused}) for {format_duration(stream.paused_seconds or 0)}"
+    what = f"stream {stream.stream} has been paused ({stream.paused}) for {format_duration(stream.paused_seconds or 0)}"
     return error("stream-paused", what, do.get(stream.paused or "", ""))
 
 
@@ -159,8 +162,8 @@ def _consumer_problems(found: Overview) -> Iterator[Finding]:
             if group.there is False:
                 yield warning(
                     "group-missing",
-                    f"group {group.name} of {stream.stream} is not in Redis",
-                    "It is made again when its consumer comes; outbox drop-group if that is gone for good.",
+                    f"group {group.name} of stream {stream.stream} is missing from Redis",
+                    "Start the consumer to recreate the group. If it is decommissioned, run: outbox drop-group",
                 )
             elif (
                 not is_queue(stream.stream)
@@ -169,21 +172,27 @@ def _consumer_problems(found: Overview) -> Iterator[Finding]:
             ):
                 yield warning(
                     "group-behind",
-                    f"consumer {group.name} has {group.unacknowledged:,} events of {stream.stream} to do, the oldest "
-                    f"{format_duration(group.unacknowledged_seconds or 0)} old",
-                    "See that enough of its processes run, and their log.",
+                    f"consumer {group.name} is {format_count(group.unacknowledged, 'event')} behind on stream "
+                    f"{stream.stream}; the oldest is {format_duration(group.unacknowledged_seconds or 0)} old",
+                    "Check the consumer's log, and add processes if needed.",
                 )
     dead = Counter[str]()
     for (_, consumer), count in (found.aside.dead or {}).items():
         dead[consumer] += count
     for consumer, count in sorted(dead.items()):
         yield warning(
-            "dead-letters", f"{count:,} dead letters of {consumer}", f"Look into them: consumer dead list {consumer}"
+            "dead-letters",
+            f"consumer {consumer} has {format_count(count, 'dead letter')}",
+            f"List them: consumer dead list {consumer}",
         )
     for queue in found.queues or ():
         if queue.orphaned:
             yield warning(
                 "jobs-orphaned",
-                f"{queue.orphaned:,} jobs of queue {queue.queue} are orphaned: their process is gone",
-                "Another worker takes them over by itself; see that one runs.",
+                f"queue {queue.queue} has {format_count(queue.orphaned, 'orphaned job')} with an expired or lost claim",
+                "Check that a worker is running. It reclaims orphaned jobs automatically.",
             )
+
+
+look = take_snapshot  # TRANSITION: use take_snapshot
+PATIENCE_SECONDS = RESPONSE_TIMEOUT_SECONDS  # TRANSITION: use RESPONSE_TIMEOUT_SECONDS

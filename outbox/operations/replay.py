@@ -1,7 +1,7 @@
 """Republish outbox events with their original IDs, to all consumers or to one.
 
 A replay to all consumers appends to the regular streams, and consumers deduplicate. A replay to one consumer uses a
-per-consumer replay stream for each topic (`outbox.transport.base.side_stream`). A queue has only one consumer, so both
+per-consumer replay stream for each topic (`outbox.transport.side_stream`). A queue has only one consumer, so both
 modes add the jobs that are not already outstanding.
 
 A replay reports progress in small steps and can be resumed after any of them. It is rate-limited, and waits while Redis
@@ -26,8 +26,7 @@ from outbox.relay.streams import own_markers
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
-from outbox.transport import Marker, Part, Transport
-from outbox.transport.base import CONSUMER_NAME, side_stream, stream_of
+from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, side_stream, stream_of
 
 _log = logging.getLogger("outbox.replay")
 
@@ -73,7 +72,7 @@ class Selection:
         for name in ("since", "until"):
             value = getattr(self, name)
             if value is not None and value.tzinfo is None:
-                raise SettingsError(f"{name}: must carry a time zone, e.g. 2026-01-31T12:00:00+03:00")
+                raise SettingsError(f"{name}: must include a time zone, e.g. 2026-01-31T12:00:00+03:00")
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +151,7 @@ def check_consumer(name: str) -> None:
         SettingsError: The name is invalid.
     """
     if not CONSUMER_NAME.fullmatch(name):
-        raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
+        raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
 
 
 def survey(store: Store, connection: Connection, selection: Selection) -> list[SelectionSummary]:
@@ -161,24 +160,24 @@ def survey(store: Store, connection: Connection, selection: Selection) -> list[S
     Raises:
         SettingsError: The batch range does not exist.
     """
-    return store.chosen(connection, _filter(store, connection, selection))
+    return store.events.summarize(connection, _filter(store, connection, selection))
 
 
 def _filter(
     store: Store, connection: Connection, selection: Selection, positions: list[int] | None = None
 ) -> dict[str, object]:
-    """The parameters of `Store.select`."""
+    """The parameters of `Store.events.select`."""
     found = asdict(selection) | {"after": selection.after_position, "positions": positions, "prev": None}
     found |= {"ids": None if selection.ids is None else list(selection.ids)}
     names = ("prev", "snap", "batch_after", "last_prev", "last_snap", "last")
     if selection.batches is None:
         return found | dict.fromkeys(names)
-    ends = [store.batch_up_to(connection, number) for number in selection.batches]
+    ends = [store.batches.up_to(connection, number) for number in selection.batches]
     first, last = ends
     if first is None or last is None or (first.seq, last.seq) != selection.batches or first.seq > last.seq:
-        newest, oldest = store.newest(connection), store.oldest_seq(connection)
-        there = f"there are batches {oldest} to {newest.seq}" if newest else "there is no batch"
-        raise SettingsError(f"batches: must be the first and the last of a range that is there; {there}")
+        newest, oldest = store.batches.newest(connection), store.batches.oldest_seq(connection)
+        there = f"the outbox has batches {oldest} to {newest.seq}" if newest else "the outbox has no batches"
+        raise SettingsError(f"batches: must be an ascending range of existing batches; {there}")
     values = (first.prev, first.snap, first.after, last.prev, last.snap, last.last)
     return found | dict(zip(names, values, strict=True))
 
@@ -210,7 +209,7 @@ class _ReplayPublisher:
             check_consumer(consumer)
         self._store, self._connection, self._transport, self._settings = store, connection, transport, settings
         self._consumer, self._rate, self._stopping = consumer, events_per_second, stopping
-        self._name, self._outbox = _random(), store.identity(connection)
+        self._name, self._outbox = _random(), store.epochs.identity(connection)
         self._due = 0.0
         self._waiting: str | None = None
         self._lengths: dict[str, tuple[int, float]] = {}  # length including later appends, and when it was read
@@ -220,7 +219,7 @@ class _ReplayPublisher:
         """Yield pages of selected rows, limited to one second at the replay rate and to `batch_bytes`."""
         limit = max(1, int(min(_STEP, self._rate or _STEP)))
         parameters = parameters | {"limit": limit, "bytes": self._settings.batch_bytes}
-        while rows := self._store.select(self._connection, parameters):
+        while rows := self._store.events.select(self._connection, parameters):
             yield rows
             parameters["after"] = rows[-1][POSITION]
 
@@ -240,9 +239,7 @@ class _ReplayPublisher:
                 if not done:
                     return
             except _EntriesLost as error:
-                _log.warning(
-                    "%s has lost what was published again; it begins anew", error, extra={"action": "replay_lost"}
-                )
+                _log.warning("%s lost replayed entries; restarting the replay", error, extra={"action": "replay_lost"})
                 self._seen.clear()
                 self._lengths.clear()
                 yield Step(0, start)
@@ -296,7 +293,7 @@ class _ReplayPublisher:
                 length, read_at = self._lengths[stream]
                 self._lengths[stream] = length + len(rows), read_at
                 return True
-        raise TransportError(f"stream {stream} is too busy to add to", "BUSY")
+        raise TransportError(f"could not append to stream {stream} because of concurrent writes", "BUSY")
 
     def _is_replay_stream(self, stream: str) -> bool:
         return bool(self._consumer) and not is_queue(stream)
@@ -334,20 +331,20 @@ class _ReplayPublisher:
         """Wait until the stream has capacity, logging the wait. Return False if stopped first."""
         while reason := self._full(stream):
             if reason != self._waiting:
-                _log.warning("replay waits: %s", reason, extra={"action": "replay_waits", "stream": stream})
+                _log.warning("replay paused: %s", reason, extra={"action": "replay_waits", "stream": stream})
             self._waiting = reason
             if self._stopping.wait(_POLL_SECONDS):
                 return False
         if self._waiting:
             self._waiting = None
-            _log.warning("replay goes on", extra={"action": "replay_goes_on", "stream": stream})
+            _log.warning("replay resumed", extra={"action": "replay_goes_on", "stream": stream})
         return True
 
     def _full(self, stream: str) -> str | None:
         """Return the reason that the stream cannot accept entries, or None."""
         share, max_share = self._transport.memory_share(), self._settings.max_memory_share
         if share is not None and share > max_share - (_RESUME_BELOW if self._waiting else 0):
-            return "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory"
+            return "Redis memory usage exceeds OUTBOX_MAX_MEMORY_SHARE"
         limit = self._settings.max_stream_length
         if self._waiting:
             limit -= limit // 10
@@ -364,7 +361,7 @@ class _ReplayPublisher:
     def _groups(self, stream: str) -> list[str]:
         if self._consumer and self._is_replay_stream(stream):
             return [self._consumer]
-        return [group.name for group in self._store.groups(self._connection) if group.stream == stream]
+        return [group.name for group in self._store.groups.all(self._connection) if group.stream == stream]
 
 
 def _random() -> str:

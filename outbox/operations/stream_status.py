@@ -16,8 +16,7 @@ from outbox.postgres import schema as schemas
 from outbox.relay.streams import own_markers, stale
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
-from outbox.transport import Marker, Router
-from outbox.transport.base import GroupState, StreamState, side_stream, topic_of
+from outbox.transport import GroupState, Marker, Router, StreamState, side_stream, topic_of
 
 T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
@@ -41,11 +40,11 @@ def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
         psycopg.Error: PostgreSQL is unavailable. Redis failures are reported in `Status.redis_error` instead.
     """
     with opened(settings, REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS) as (store, connection, transport):
-        found, known = collect_status(
+        found, stored = collect_status(
             store, connection, transport, consumer_schema, DATABASE_TIMEOUT_SECONDS, STATUS_COUNT_LIMIT
         )
         topics = {topic_of(stream.stream) for stream in found.streams}
-        return replace(found, side_streams=_replay_streams(None if found.redis_error else transport, topics, known))
+        return replace(found, side_streams=_replay_streams(None if found.redis_error else transport, topics, stored))
 
 
 def collect_status(
@@ -58,7 +57,7 @@ def collect_status(
             return query()
 
     newest, heads, outbox = with_timeout(
-        lambda: (store.newest(connection), store.heads(connection), store.identity(connection))
+        lambda: (store.batches.newest(connection), store.batches.heads(connection), store.epochs.identity(connection))
     )
     share, redis_error = None, None
     markers: Mapping[str, Marker | TransportError | None] = {}
@@ -69,27 +68,29 @@ def collect_status(
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
     except TransportError as error:
         redis_error = error
-    known = with_timeout(
+    stored = with_timeout(
         lambda: _StoredState(
-            groups_by_stream(store.groups(connection)),
-            store.group_ages(connection),
-            store.pauses(connection),
+            groups_by_stream(store.groups.all(connection)),
+            store.groups.ages(connection),
+            store.pauses.all(connection),
             *count_failures(connection, consumer_schema),
         )
     )
-    relays, epoch = with_timeout(lambda: (store.relays(connection), store.epoch(connection)))
+    relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
     location, unsealed = with_timeout(
-        lambda: (moves.locate(connection, store.schema), store.unsealed(connection, counted))
+        lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, counted))
     )
-    seen = []
+    observed = []
     for head in heads:
         found, state = markers.get(head.stream, redis_error), states.get(head.stream, redis_error or _NOT_INSPECTED)
         if isinstance(state, TransportError):
             found, state = state, _NOT_INSPECTED
         if isinstance(found, TransportError) and not isinstance(found, StreamUnusable):
             redis_error = found
-        seen.append(_ObservedStream(head, found, state, known.groups.get(head.stream, {})))
-    shares = with_timeout(lambda: store.shares(connection, {part for each in seen for part in each.parts()}))
+        observed.append(_ObservedStream(head, found, state, stored.groups.get(head.stream, {})))
+    shares = with_timeout(
+        lambda: store.batches.range_totals(connection, {part for each in observed for part in each.parts()})
+    )
     return Status(
         relays,
         epoch,
@@ -97,11 +98,11 @@ def collect_status(
         share,
         str(redis_error) if redis_error else None,
         unsealed,
-        [_stream_status(each, shares, known) for each in seen],
+        [_stream_status(each, shares, stored) for each in observed],
         [],
         stale(markers, epoch),
         location.moved,
-    ), known
+    ), stored
 
 
 def count_failures(connection: Connection, schema: str) -> list[Mapping[tuple[str, str], int] | None]:
@@ -166,44 +167,44 @@ class _ObservedStream:
 
 
 def _stream_status(
-    seen: _ObservedStream, shares: Mapping[_BatchRange, tuple[int, float | None]], known: _StoredState
+    observed: _ObservedStream, shares: Mapping[_BatchRange, tuple[int, float | None]], stored: _StoredState
 ) -> StreamStatus:
-    stream, state = seen.head.stream, seen.state
-    unpublished, unpublished_seconds = shares[seen.unpublished]
-    there = {group.name: group for group in state.groups}
+    stream, state = observed.head.stream, observed.state
+    unpublished, unpublished_seconds = shares[observed.unpublished]
+    in_redis = {group.name: group for group in state.groups}
     groups = []
-    for name in sorted(seen.declared.keys() | there.keys()):
-        group, undelivered = there.get(name), None
-        if group and (part := seen.undelivered(group)):
+    for name in sorted(observed.declared.keys() | in_redis.keys()):
+        group, undelivered = in_redis.get(name), None
+        if group and (part := observed.undelivered(group)):
             undelivered = group.undelivered + (shares[part][0] if group.undelivered else 0)
         groups.append(
             GroupStatus(
                 name,
-                *shares[seen.unacknowledged(name)],
+                *shares[observed.unacknowledged(name)],
                 undelivered,
                 group.pending if group else 0,
                 None if is_queue(stream) else _age(group),
-                seen.declared.get(name, 0),
-                known.ages.get((stream, name)),
+                observed.declared.get(name, 0),
+                stored.ages.get((stream, name)),
                 group.idle_seconds if group else None,
-                group is not None if seen.responded else None,
-                _count(known.dead, stream, name),
-                _count(known.waiting, stream, name),
+                group is not None if observed.responded else None,
+                _count(stored.dead, stream, name),
+                _count(stored.waiting, stream, name),
                 group.orphaned if group else None,
             )
         )
-    pause = known.pauses.get(stream)
+    pause = stored.pauses.get(stream)
     return StreamStatus(
         stream,
-        seen.head.seq,
-        seen.published,
-        unpublished if seen.responded else None,
-        unpublished_seconds if seen.responded else None,
+        observed.head.seq,
+        observed.published,
+        unpublished if observed.responded else None,
+        unpublished_seconds if observed.responded else None,
         state.length,
         state.missing,
         pause.reason if pause else None,
         pause.seconds if pause else None,
-        str(seen.found) if isinstance(seen.found, TransportError) else None,
+        str(observed.found) if isinstance(observed.found, TransportError) else None,
         groups,
     )
 
@@ -215,28 +216,30 @@ def groups_by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
     return found
 
 
-def _replay_streams(transport: Router | None, topics: set[str], known: _StoredState) -> list[SideStreamStatus]:
+def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredState) -> list[SideStreamStatus]:
     """Return the replay streams with entries or failures. Without a transport, use only PostgreSQL data."""
     owners = {
         side_stream(topic_of(stream), name): name
-        for stream, names in known.groups.items()
+        for stream, names in stored.groups.items()
         if not is_queue(stream)
         for name in names
     }
-    for stream, consumer in {**(known.dead or {}), **(known.waiting or {})}:
+    for stream, consumer in {**(stored.dead or {}), **(stored.waiting or {})}:
         if topic_of(stream) in topics and stream == side_stream(topic_of(stream), consumer):
             owners[stream] = consumer
     states: Mapping[str, StreamState | TransportError] = {}
     try:
-        there = transport.markers(sorted(owners)) if transport else {}
+        in_redis = transport.markers(sorted(owners)) if transport else {}
         states = (
-            transport.look([name for name, marker in there.items() if isinstance(marker, Marker)]) if transport else {}
+            transport.look([name for name, marker in in_redis.items() if isinstance(marker, Marker)])
+            if transport
+            else {}
         )
     except TransportError:
         transport = None
     found = []
     for stream, name in sorted(owners.items()):
-        dead, waiting = _count(known.dead, stream, name), _count(known.waiting, stream, name)
+        dead, waiting = _count(stored.dead, stream, name), _count(stored.waiting, stream, name)
         try:
             state = states.get(stream, _NOT_INSPECTED)
             if isinstance(state, TransportError):

@@ -23,9 +23,8 @@ from outbox.operations import opened
 from outbox.operations.trace_report import GroupTrace, Trace
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
-from outbox.store import Connection, OutboxRow, Store, reading
-from outbox.transport import Marker, Router
-from outbox.transport.base import JobState, queue_of, stream_of, topic_of
+from outbox.store import Connection, OutboxRow, Store, read_only_transaction
+from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
 
 __all__ = ["Newest", "Trace", "newest_events", "trace"]
 
@@ -63,25 +62,27 @@ def trace(
         with schemas.answering(connection, _DATABASE_SECONDS):
             found = Trace(
                 event_id,
-                store.now(connection),
+                store.events.now(connection),
                 store.schema,
                 event,
                 searched=searched,
-                payload=store.payload(connection, event.position) if event and payload else None,
-                kept_since=store.kept_since(connection),
+                payload=store.events.payload(connection, event.position) if event and payload else None,
+                kept_since=store.events.retained_since(connection),
                 dead=consumer_extension().dead_letters(connection, consumer_schema, event_id),
                 waiting=consumer_extension().waiting_events(connection, consumer_schema, event_id),
             )
             if event:
-                sealed, batch = store.sealed_in(connection, event)
-                relays = None if sealed else store.relays(connection)
+                sealed, batch = store.events.sealed_in(connection, event)
+                relays = None if sealed else store.status.relay_count(connection)
                 found = replace(
                     found, sealed=sealed, batch=batch, relays=relays, stream=_stream(store, connection, settings, event)
                 )
             elif failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None):
                 found = replace(found, stream=failure.stream)
-            declared = {group.name: group.acked for group in store.groups(connection) if group.stream == found.stream}
-            pause = store.pauses(connection).get(found.stream or "")
+            declared = {
+                group.name: group.acked for group in store.groups.all(connection) if group.stream == found.stream
+            }
+            pause = store.pauses.all(connection).get(found.stream or "")
             found = replace(
                 found,
                 ledger=consumer_extension().ledger_rows(connection, consumer_schema, event_id, declared),
@@ -118,9 +119,9 @@ def newest_events(
     deadline = time.monotonic() + search_seconds
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
         try:
-            with reading(connection, max(search_seconds, 1.0)):
+            with read_only_transaction(connection, max(search_seconds, 1.0)):
                 for last in _pages_newest_first(store, connection, deadline):
-                    found += store.newest_events(connection, topic, key, last - _PAGE, last, MAX_LISTED - len(found))
+                    found += store.events.newest(connection, topic, key, last - _PAGE, last, MAX_LISTED - len(found))
                     if len(found) == MAX_LISTED:
                         break
         except _TIMEOUT_ERRORS:
@@ -132,14 +133,16 @@ def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: fl
     """Return the event's row, if any, and whether the search finished in time."""
     deadline = time.monotonic() + seconds
     try:
-        with reading(connection, max(seconds, 1.0)):
+        with read_only_transaction(connection, max(seconds, 1.0)):
             if event_id.version == 7:
                 created = datetime.fromtimestamp((event_id.int >> 80) / 1000, UTC)
-                first = store.position_at(connection, created - _BEFORE)
-                if row := store.find(connection, event_id, first - 1, store.position_at(connection, created + _AFTER)):
+                first = store.events.position_at(connection, created - _BEFORE)
+                if row := store.events.find(
+                    connection, event_id, first - 1, store.events.position_at(connection, created + _AFTER)
+                ):
                     return row, True
             for last in _pages_newest_first(store, connection, deadline):
-                if row := store.find(connection, event_id, last - _PAGE, last):
+                if row := store.events.find(connection, event_id, last - _PAGE, last):
                     return row, True
     except _TIMEOUT_ERRORS:
         return None, False
@@ -155,7 +158,7 @@ def _pages_newest_first(store: Store, connection: Connection, deadline: float) -
     Raises:
         TimeoutError: The deadline passed with pages remaining.
     """
-    lowest, last = store.positions(connection)
+    lowest, last = store.events.positions(connection)
     while last >= lowest and last > 0:
         if time.monotonic() > deadline:
             raise TimeoutError
@@ -165,7 +168,7 @@ def _pages_newest_first(store: Store, connection: Connection, deadline: float) -
 
 def _stream(store: Store, connection: Connection, settings: RelaySettings, event: OutboxRow) -> str:
     """Return the event's stream, using the newest batch's lane count: local settings may differ from the relay's."""
-    heads = [head for head in store.heads(connection) if topic_of(head.stream) == event.topic]
+    heads = [head for head in store.batches.heads(connection) if topic_of(head.stream) == event.topic]
     newest = max(heads, key=lambda head: head.seq, default=None)
     return stream_of(event.topic, event.key, newest.lanes if newest else settings.lanes.get(event.topic, 1))
 

@@ -11,8 +11,9 @@ from typing import Literal
 from outbox.envelope import is_queue
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.store import OutboxRow, SealedBatch
+from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
-from outbox.transport.base import JobState, queue_of
+from outbox.transport import JobState, queue_of
 
 #: Longer delays are reported as problems.
 _OVERDUE_SECONDS = 5.0
@@ -120,15 +121,15 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
         return
     where = f"schema {found.schema!r}"
     if found.job:
-        yield TraceStep(found.job.added_at, "queue", "added without a transaction: it is in no outbox")
+        yield TraceStep(found.job.added_at, "queue", "added without a transaction, bypassing the outbox")
         return
     if not found.searched:
         yield TraceStep(
             None,
             "outbox",
-            f"not found in the newest part of {where}; there was no time to search the rest",
+            f"not found in {where} before the search timed out",
             "unknown",
-            "search for longer: --seconds",
+            "increase --seconds to search older events",
         )
         return
     created = datetime.fromtimestamp((found.id.int >> 80) / 1000, UTC) if found.id.version == 7 else None
@@ -137,17 +138,19 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(
             None,
             "outbox",
-            f"not in {where} any more: it keeps events since {kept}" if kept else f"not in {where}, which is empty",
+            f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty",
             "done" if found.known else "unknown",
         )
         return
-    older = "" if created and kept else f", or is older than all that is kept (since {kept})" if kept else ""
+    older = (
+        "" if created and kept else f", or the event is older than the oldest retained event ({kept})" if kept else ""
+    )
     yield TraceStep(
         None,
         "outbox",
         f"not in {where}",
         "wrong",
-        f"its transaction was rolled back, or has not committed yet{older}; or it was recorded in another schema (--schema) or "
+        f"the transaction was rolled back or has not committed yet{older}; also check the schema (--schema) and "
         "database (DATABASE_URL)",
     )
 
@@ -161,12 +164,12 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         if found.relays == 0:
             do = "no relay is connected: start one with `outbox relay`"
         elif found.relays is None:
-            do = "is a relay running? See `outbox status`"
+            do = "check that a relay is running with `outbox status`"
         else:
             do = (
-                "a relay is connected, and takes it in a moment"
+                "a relay is connected and should publish the event shortly"
                 if age < _OVERDUE_SECONDS
-                else "see the relay's log, and `outbox doctor`"
+                else "check the relay's log and run `outbox doctor`"
             )
         late = age >= _OVERDUE_SECONDS or found.relays == 0
         yield TraceStep(
@@ -178,9 +181,9 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         )
         return
     if batch is None:
-        yield TraceStep(None, "relay", "sealed so long ago that its batch is forgotten")
+        yield TraceStep(None, "relay", "sealed in a batch that retention has since deleted")
         return
-    yield TraceStep(batch.sealed_at, "relay", f"sealed as one of {batch.events:,} events of batch {batch.seq}")
+    yield TraceStep(batch.sealed_at, "relay", f"sealed in batch {batch.seq} ({format_count(batch.events, 'event')})")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
         yield TraceStep(
@@ -188,18 +191,18 @@ def _published(found: Trace) -> Iterator[TraceStep]:
             place,
             f"{name}: {found.redis_error}",
             "unknown",
-            "see that Redis answers; the relay publishes what is missing",
+            "check that Redis is available; the relay republishes missing events",
         )
     elif found.published_batch is not None and found.published_batch >= batch.seq:
         if found.entry:
             at = datetime.fromtimestamp(int(found.entry.partition("-")[0]) / 1000, UTC)
             yield TraceStep(at, place, f"published, entry {found.entry} of {name}")
         elif place == "stream":
-            yield TraceStep(None, place, f"published to {name}, which does not hold it any more")
+            yield TraceStep(None, place, f"published to {name} and since removed")
     elif all(group.state == "acknowledged" for group in found.groups) and found.groups:
-        yield TraceStep(None, place, f"{name} has lost it, after all groups had acknowledged it")
+        yield TraceStep(None, place, f"lost from {name} after all groups had acknowledged it")
     else:
-        newest = "nothing" if found.published_batch is None else f"batches up to {found.published_batch}"
+        newest = "no batches" if found.published_batch is None else f"batches up to {found.published_batch}"
         age = (found.now - batch.sealed_at).total_seconds()
         yield TraceStep(
             None,
@@ -208,9 +211,9 @@ def _published(found: Trace) -> Iterator[TraceStep]:
             "wrong" if found.paused or age >= _OVERDUE_SECONDS else "open",
             f"the relay has paused the {place} ({found.paused}): see `outbox status`"
             if found.paused
-            else "the relay publishes it in a moment"
+            else "the relay should publish the event shortly"
             if age < _OVERDUE_SECONDS
-            else "is a relay running? See `outbox status` and the relay's log",
+            else "check `outbox status` and the relay's log",
         )
 
 
@@ -223,9 +226,9 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(
             None,
             "consumer",
-            "no consumer reads it yet",
+            "no consumer has subscribed yet",
             "open",
-            "start one with `consumer run`: it gets all that is kept",
+            "start one with `consumer run`; it will receive all retained events",
         )
     outcomes = {row.consumer: row for row in found.ledger or ()}
     for row in sorted(outcomes.values(), key=lambda row: row.processed_at):
@@ -236,15 +239,13 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         if (group.name not in outcomes and not found.job) or group.state == "pending":
             yield _delivery_step(found, group, group.name in outcomes)
     for failure in found.waiting or ():
-        why = {"no_handler": "a handler of its type", "gap": "the versions before it"}.get(
-            failure.reason, "another try"
-        )
+        why = {"no_handler": "a handler for its type", "gap": "earlier versions"}.get(failure.reason, "a retry")
         error = f": {failure.error}" if failure.error else ""
-        due = failure.next_attempt_at and f"next look at {failure.next_attempt_at.astimezone(UTC):%H:%M:%S}Z"
+        due = failure.next_attempt_at and f"next attempt at {failure.next_attempt_at.astimezone(UTC):%H:%M:%S}Z"
         yield TraceStep(
             failure.last_failed_at,
             "consumer",
-            f"waits at {failure.consumer} for {why}, {_attempts(failure)}{error}",
+            f"waiting for {why} in consumer {failure.consumer}, {_attempts(failure)}{error}",
             "open",
             f"{due}; see: consumer waiting {failure.consumer} --id {found.id}",
         )
@@ -252,9 +253,11 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(
             failure.last_failed_at,
             "consumer",
-            f"put aside by {failure.consumer} as dead letter {failure.number} ({failure.reason}), {_attempts(failure)}: {failure.error}",
+            f"dead-lettered by {failure.consumer} as number {failure.number} ({failure.reason}), "
+            f"{_attempts(failure)}: {failure.error}",
             "wrong",
-            f"see: consumer dead show {failure.consumer} {failure.number}; then: consumer dead requeue {failure.consumer} --id {failure.number}",
+            f"see: consumer dead show {failure.consumer} {failure.number}; then: consumer dead requeue "
+            f"{failure.consumer} --id {failure.number}",
         )
 
 
@@ -266,31 +269,38 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     """Describe a group that has no ledger row for the event or has not acknowledged it."""
     name = group.name
     if group.state == "pending":
-        what = f"{'not acknowledged yet' if done else 'pending'} by {name}: at {group.by} for {format_duration(group.seconds or 0)}, "
+        what = (
+            f"{'not acknowledged yet' if done else 'pending'} in group {name}: claimed by {group.by} for "
+            f"{format_duration(group.seconds or 0)}, "
+        )
         return TraceStep(
             None,
             "consumer",
             f"{what}delivered {group.count} times" if group.count > 1 else f"{what}delivered once",
             "open",
-            "if that process is gone, another one takes over within CONSUMER_CLAIM_SECONDS",
+            "if that process has crashed, another reclaims the event within CONSUMER_CLAIM_SECONDS",
         )
     if group.state == "undelivered":
         return TraceStep(
-            None, "consumer", f"not read yet by {name}", "open", "is it running, and how far is it? See `outbox status`"
+            None,
+            "consumer",
+            f"not yet delivered to {name}",
+            "open",
+            "check that the consumer is running, and its backlog in `outbox status`",
         )
     if group.state == "acknowledged":
-        where = "its tables are in another database or schema (CONSUMER_SCHEMA)"
+        where = "the consumer tables are in another database or schema (CONSUMER_SCHEMA)"
         if found.ledger is not None:
-            where = f"its ledger here has no row: {where}, or it has forgotten the event"
+            where = f"no ledger row was found: {where}, or the row has expired"
         return TraceStep(
             None,
             "consumer",
-            f"acknowledged by {name}: applied, put aside, or to be tried again",
+            f"acknowledged by {name}: applied, dead-lettered or scheduled for retry",
             "done" if found.ledger is None else "unknown",
-            f"{where}. There: consumer dead list {name} --id {found.id}",
+            f"{where}. With the consumer's settings, run: consumer dead list {name} --id {found.id}",
         )
     return TraceStep(
-        None, "consumer", f"not known to be acknowledged by {name}", "unknown" if found.redis_error else "open"
+        None, "consumer", f"no acknowledgement from {name} is recorded", "unknown" if found.redis_error else "open"
     )
 
 
@@ -301,9 +311,9 @@ def _job(found: Trace) -> Iterator[TraceStep]:
     state: State = "done" if job.status == "completed" else "wrong" if job.status == "failed" else "open"
     text = f"job of queue {job.queue}: {job.status}"
     if job.status == "running":
-        text += f" at {job.by}"
+        text += f" on {job.by}"
     if job.status == "ready":
-        text += ", waits for a worker"
+        text += ", waiting for a worker"
     if job.status == "delayed" and job.due_at:
         text += f" until {job.due_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
     yield TraceStep(

@@ -1,4 +1,4 @@
-"""Test support: commands."""
+"""Enumerate the commands of both CLIs and their help examples."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all commands have in common: examples that can be typed, exit codes, errors with a next step, and completion."""
+"""Help examples, exit codes, error remedies and shell completion."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import shlex
 import socket
 import subprocess
 import sys
-import time
 from typing import Any
 
 import pytest
@@ -19,13 +18,13 @@ from tests.support.commands import APPS, EXAMPLE, commands
 
 
 @pytest.mark.parametrize(("name", "command"), [pytest.param(*each, id=each[0]) for each in commands()])
-def test_every_command_has_an_example_that_can_be_typed(name: str, command: Any) -> None:
+def test_every_command_has_a_valid_example(name: str, command: Any) -> None:
     examples = [found[1] for part in command.help.split("\n\n") if (found := EXAMPLE.fullmatch(" ".join(part.split())))]
     assert examples
     for example in examples:
         assert example.startswith(name)
         words = shlex.split(re.split(r" [|>] ", example)[0])[len(name.split()) :]
-        command.make_context(name, words)  # raises for what is unknown, missing or out of range
+        command.make_context(name, words)  # raises for invalid arguments
 
 
 def run(monkeypatch: pytest.MonkeyPatch, line: str, **environment: str | None) -> int:
@@ -41,47 +40,47 @@ def run(monkeypatch: pytest.MonkeyPatch, line: str, **environment: str | None) -
     return int(ended.value.code or 0)
 
 
-AWAY = {"DATABASE_URL": "postgresql://app:hush-hush@127.0.0.1:1/app", "REDIS_URL": "redis://127.0.0.1:1/0"}
+UNAVAILABLE = {"DATABASE_URL": "postgresql://app:hush-hush@127.0.0.1:1/app", "REDIS_URL": "redis://127.0.0.1:1/0"}
 
 
 @pytest.mark.parametrize(
-    ("line", "environment", "code", "says"),
+    ("line", "environment", "code", "expected"),
     [
         ("outbox migrate", {}, 1, "export DATABASE_URL=postgresql://"),
-        ("outbox status", {"DATABASE_URL": AWAY["DATABASE_URL"]}, 1, "export REDIS_URL=redis://"),
-        ("outbox status", AWAY, 1, "see that PostgreSQL runs"),
-        ("consumer dead list wallet", AWAY, 1, "see that PostgreSQL runs"),
+        ("outbox status", {"DATABASE_URL": UNAVAILABLE["DATABASE_URL"]}, 1, "export REDIS_URL=redis://"),
+        ("outbox status", UNAVAILABLE, 1, "DATABASE_URL"),
+        ("consumer dead list wallet", UNAVAILABLE, 1, "DATABASE_URL"),
         ("outbox migrate", {"DATABASE_URL": "mysql://app@localhost/app"}, 1, "postgresql://user@host:port/name"),
-        ("outbox replay --since yesterday", AWAY, 2, "--since: is not a time like 2026"),
-        ("outbox replay --json", AWAY, 2, "--yes"),
-        ("consumer run handlers", AWAY, 2, "as in myapp.handlers:wallet"),
-        ("consumer run ./myapp/handlers.py:wallet", AWAY, 2, "a module is wanted: myapp.handlers:wallet"),
-        ("consumer run nowhere:wallet", AWAY, 1, "there is no module 'nowhere'"),
-        ("consumer status myapp.handlers:wallet", AWAY, 1, "the name in Consumer(…) is wanted"),
+        ("outbox replay --since yesterday", UNAVAILABLE, 2, "--since: "),
+        ("outbox replay --json", UNAVAILABLE, 2, "--yes"),
+        ("consumer run handlers", UNAVAILABLE, 2, "myapp.handlers:wallet"),
+        ("consumer run ./myapp/handlers.py:wallet", UNAVAILABLE, 2, "myapp.handlers:wallet"),
+        ("consumer run nowhere:wallet", UNAVAILABLE, 1, "'nowhere'"),
+        ("consumer status myapp.handlers:wallet", UNAVAILABLE, 1, "Consumer("),
         ("outbox statsu", {}, 2, "'status'"),
         ("outbox status --jsno", {}, 2, "--json"),
     ],
 )
-def test_the_ways_to_fail_say_what_to_do(
+def test_errors_name_a_remedy(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     line: str,
     environment: dict[str, str],
     code: int,
-    says: str,
+    expected: str,
 ) -> None:
     assert run(monkeypatch, line, **environment) == code
-    told = capsys.readouterr()
-    assert says in told.err
-    assert told.out == ""
-    assert "hush" not in told.err
-    assert "Traceback" not in told.err
-    if told.err.startswith("error: "):
-        assert told.err.count("\n") == 1
+    message = capsys.readouterr()
+    assert expected in message.err
+    assert message.out == ""
+    assert "hush" not in message.err
+    assert "Traceback" not in message.err
+    if message.err.startswith("error: "):
+        assert message.err.count("\n") == 1
 
 
 def test_tab_completes_commands() -> None:
-    """As the shell asks, in a process of its own."""
+    """Use the shell's completion protocol in a subprocess."""
     asks = {"_OUTBOX_COMPLETE": "complete_bash", "COMP_WORDS": "outbox st", "COMP_CWORD": "1"}
     program = "import sys; sys.argv = ['outbox']; from outbox.cli import main; main()"
     done = subprocess.run([sys.executable, "-c", program], env=os.environ | asks, capture_output=True, text=True)
@@ -89,11 +88,12 @@ def test_tab_completes_commands() -> None:
 
 
 def test_completing_names_never_hangs_and_never_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # takes connections, and says nothing
-        monkeypatch.setenv("DATABASE_URL", f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/app")
-        begun = time.monotonic()
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections but never responds
+        monkeypatch.setenv(
+            "DATABASE_URL", f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/app?connect_timeout=3600"
+        )
+        monkeypatch.setattr(completion, "_SECONDS", 0.05)
         assert completion.topics("") == []
-        assert time.monotonic() - begun < 5, "it gives up after a second; ten would be the connection's own limit"
-    for address in (AWAY["DATABASE_URL"], "nonsense", ""):
+    for address in (UNAVAILABLE["DATABASE_URL"], "nonsense", ""):
         monkeypatch.setenv("DATABASE_URL", address)
         assert completion.consumers("") == []

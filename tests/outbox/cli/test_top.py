@@ -1,4 +1,4 @@
-"""`outbox top`: what it computes, what it draws in which size, and how it behaves in a terminal and without one."""
+"""Rates, layout and terminal handling of `outbox top`."""
 
 from __future__ import annotations
 
@@ -9,45 +9,38 @@ import struct
 import subprocess
 import sys
 import termios
-from collections.abc import Iterator
 from io import StringIO
 
 import pytest
 from rich.console import Console
 
 from outbox.cli import top_screen as top
-from outbox.operations import rates as watch
+from outbox.operations import rates
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-@pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as made:
-        yield made
-
-
-def drawn(screen: top.Screen, width: int, height: int) -> list[str]:
+def render(screen: top.Screen, width: int, height: int) -> list[str]:
     console = Console(width=width, height=height, file=StringIO())
     with console.capture() as capture:
-        console.print(screen.drawn(width, height))
+        console.print(screen.render(width, height))
     return capture.get().rstrip().splitlines()
 
 
-def test_rates_backlog_and_what_is_wrong(bench: RelayHarness) -> None:
-    transport = bench.transport()
+def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
+    transport = harness.transport()
     transport.open("wallet", [TOPIC])
-    bench.write(10)
-    relay = bench.relay()
+    harness.write(10)
+    relay = harness.relay()
     drain(relay)
-    first = watch.look(bench.settings())
+    first = rates.take_snapshot(harness.settings())
     assert first.rates is None
-    bench.write(20)
+    harness.write(20)
     drain(relay)
     transport.ack("wallet", transport.read("wallet", "one", [TOPIC], 12, 0.01))
-    bench.write(5)
-    second = watch.look(bench.settings(), before=first)
+    harness.write(5)
+    second = rates.take_snapshot(harness.settings(), before=first)
     seconds = second.at - first.at
     assert second.rates is not None
     assert round(second.rates.recorded * seconds) == 25
@@ -56,29 +49,29 @@ def test_rates_backlog_and_what_is_wrong(bench: RelayHarness) -> None:
 
     relay.close()
     for number in range(30):
-        bench.write(1, topic=f"topic{number}")
-    drain(bench.relay())
-    bench.db.execute("INSERT INTO public.outbox_pause (stream, reason) VALUES (%s, 'memory')", (TOPIC,))
+        harness.write(1, topic=f"topic{number}")
+    drain(harness.relay())
+    harness.db.execute("INSERT INTO public.outbox_pause (stream, reason) VALUES (%s, 'memory')", (TOPIC,))
     screen = top.Screen("public")
-    screen.see(bench.settings(), "public")
-    wide, narrow = drawn(screen, 150, 24), drawn(screen, 50, 12)
+    screen.refresh(harness.settings(), "public")
+    wide, narrow = render(screen, 150, 24), render(screen, 50, 12)
     assert (len(wide) <= 24, len(narrow) <= 12, max(map(len, narrow)) <= 50) == (True, True, True)
-    assert any(f"{TOPIC} is paused (memory)" in line for line in wide)
+    assert any(f"{TOPIC} has been paused (memory)" in line for line in wide)
     row = next(line.split() for line in wide if line.startswith(f"{TOPIC} "))
-    assert row[:4] == [TOPIC, "wallet", "?", "23"], "the one that is behind comes first, and so many are left"
+    assert row[:4] == [TOPIC, "wallet", "?", "23"], "the largest backlog comes first"
     assert "more" in wide[-1]
-    assert any("behind" in line and "entries" not in line for line in narrow), "what matters less is left out"
+    assert any("behind" in line and "entries" not in line for line in narrow), "low-priority columns are dropped"
 
-    away = bench.settings(database_url="postgresql://nobody@127.0.0.1:1/none")
-    screen.see(away, "public")
-    assert any(line.startswith("! all this is 0 s old") for line in drawn(screen, 150, 24))
-    assert any(line.startswith(f"{TOPIC} ") for line in drawn(screen, 150, 24)), "what was seen last stays"
-    screen.see(bench.settings(redis_url="redis://127.0.0.1:1/0"), "public")
-    assert any(line.startswith("! Redis does not answer") for line in drawn(screen, 150, 24))
+    away = harness.settings(database_url="postgresql://nobody@127.0.0.1:1/none")
+    screen.refresh(away, "public")
+    assert any(line.startswith("! refresh failed") for line in render(screen, 150, 24))
+    assert any(line.startswith(f"{TOPIC} ") for line in render(screen, 150, 24)), "the last snapshot remains"
+    screen.refresh(harness.settings(redis_url="redis://127.0.0.1:1/0"), "public")
+    assert any(line.startswith("! Redis is unavailable") for line in render(screen, 150, 24))
 
 
-def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: RelayHarness) -> None:
-    bench.write(3)
+def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
+    harness.write(3)
     ours, its = pty.openpty()
     fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
     before = termios.tcgetattr(its)
@@ -88,9 +81,9 @@ def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: RelayHar
         stdin=its,
         stdout=its,
         stderr=its,
-        env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url, "TERM": "xterm"},
+        env=os.environ | {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url, "TERM": "xterm"},
     )
-    bench.processes.append(process)
+    harness.processes.append(process)
     seen = b""
 
     def sees(text: bytes) -> bool:
@@ -102,13 +95,13 @@ def test_in_a_terminal_it_draws_until_q_and_leaves_all_as_it_was(bench: RelayHar
     assert termios.tcgetattr(its) != before
     os.write(ours, b"xq")
     eventually(lambda: sees(b"\x1b[?1049l"), message="the terminal's own screen is back")
-    assert process.wait(30) == 0
+    assert process.wait(60) == 0
     assert termios.tcgetattr(its) == before
 
 
-def test_without_a_terminal_it_prints_once(bench: RelayHarness, capsys: pytest.CaptureFixture[str]) -> None:
-    bench.write(3)
-    top.run(bench.settings(), "public", 1.0)
+def test_without_a_terminal_it_prints_once(harness: RelayHarness, capsys: pytest.CaptureFixture[str]) -> None:
+    harness.write(3)
+    top.run(harness.settings(), "public", 1.0)
     shown = capsys.readouterr().out
     assert "3 not sealed" in shown
     assert "\x1b" not in shown

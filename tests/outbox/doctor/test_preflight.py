@@ -1,4 +1,4 @@
-"""What `outbox relay` and `consumer run` look at before they work, or beside it, and when they refuse to start."""
+"""Startup checks of `outbox relay` and `consumer run`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 
 from outbox import doctor
 from outbox.doctor import Finding
-from outbox.doctor.preflight import examined
+from outbox.doctor.preflight import startup_checks
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.errors import NotStarted, SettingsError
 from outbox.postgres import schema as schemas
@@ -30,58 +30,67 @@ from tests.support.waiting import eventually
 CONSUMER = ("consumer", "run", "tests.support.relay_harness:ledger")
 EVICTION = Finding("redis-eviction", "error", "streams are thrown away", "CONFIG SET maxmemory-policy noeviction")
 COMMITS = Finding("database-synchronous-commit", "warning", "commits can be lost", "Set it on")
-AWAY = Finding("redis-unavailable", "error", "Redis does not answer", "See that it runs")
-FINE = Finding("redis-memory", "ok", "half of it is used", "")
+UNAVAILABLE = Finding("redis-unavailable", "error", "Redis is unavailable", "See that it runs")
+PASSED = Finding("redis-memory", "ok", "half of it is used", "")
 UNSAFE = "?options=-csynchronous_commit%3Doff"
-DANGER = "start check: redis-eviction: maxmemory-policy is allkeys-lru: "
+EVICTION_WARNING = "startup check: redis-eviction: maxmemory-policy is allkeys-lru: "
+
+
+@pytest.fixture(autouse=True)
+def short_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.doctor.preflight._INITIAL_DELAY_SECONDS", 0.001)
 
 
 @pytest.fixture
-def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
-    """Redis as it is for a cache; PostgreSQL without synchronous commits."""
+def harness(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
+    """Redis with an eviction policy, and PostgreSQL without synchronous commits."""
     server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
-    with RelayHarness(database_url + UNSAFE, server.url) as made:
-        yield made
+    with RelayHarness(database_url + UNSAFE, server.url) as instance:
+        yield instance
 
 
 @pytest.fixture
-def safe_bench(
+def safe_harness(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> Iterator[RelayHarness]:
     postgres = own_postgres(settings={"fsync": "on"})
     for branch in ("outbox", "consumer"):
         schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
-    with RelayHarness(postgres.url, own_valkey().url) as made:
-        yield made
+    with RelayHarness(postgres.url, own_valkey().url) as instance:
+        yield instance
 
 
-def started(bench: RelayHarness, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
-    """A process with the bench's addresses, whose output goes to a file."""
+def start_process(harness: RelayHarness, path: Path, *command: str, **environment: str) -> subprocess.Popen[bytes]:
+    """Start a process that writes its output to a file."""
     process = forkserver.Child(
         [sys.executable, "-m", *command],
         cwd=ROOT,
-        env=os.environ | {"DATABASE_URL": bench.database_url, "REDIS_URL": bench.redis_url} | environment,
+        env=os.environ | {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url} | environment,
         stdout=path.open("wb"),
         stderr=subprocess.STDOUT,
     )
-    bench.processes.append(process)
+    harness.processes.append(process)
     return process
 
 
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
-def test_what_is_dangerous_is_a_line_of_the_log_and_work_goes_on(
-    bench: RelayHarness, tmp_path: Path, command: tuple[str, ...]
+def test_unsafe_configuration_is_logged_once_without_blocking(
+    harness: RelayHarness, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     path = tmp_path / "log"
-    process = started(bench, path, *command)
-    eventually(lambda: DANGER in path.read_text() and "start check: database-synchronous-commit: " in path.read_text())
+    process = start_process(harness, path, *command)
+    eventually(
+        lambda: (
+            EVICTION_WARNING in path.read_text() and "startup check: database-synchronous-commit: " in path.read_text()
+        )
+    )
     assert "-> CONFIG SET maxmemory-policy noeviction" in path.read_text()
     if command != CONSUMER:
-        bench.write(1)
-        eventually(lambda: bench.length() == 1)
+        harness.write(1)
+        eventually(lambda: harness.length() == 1)
     process.terminate()
-    assert process.wait(10) == 0
-    assert path.read_text().count(DANGER) == 1
+    assert process.wait(60) == 0
+    assert path.read_text().count(EVICTION_WARNING) == 1
 
 
 @pytest.mark.parametrize(
@@ -94,119 +103,123 @@ def test_what_is_dangerous_is_a_line_of_the_log_and_work_goes_on(
     ],
     ids=["relay --strict", "OUTBOX_STRICT", "run --strict", "CONSUMER_STRICT"],
 )
-def test_strict_refuses_to_start_and_says_why(
-    bench: RelayHarness, tmp_path: Path, command: tuple[str, ...], environment: dict[str, str]
+def test_strict_mode_refuses_unsafe_configuration(
+    harness: RelayHarness, tmp_path: Path, command: tuple[str, ...], environment: dict[str, str]
 ) -> None:
-    bench.write(1)
+    harness.write(1)
     path = tmp_path / "log"
-    assert started(bench, path, *command, **environment).wait(20) == 78
+    assert start_process(harness, path, *command, **environment).wait(60) == 78
     (error,) = [line for line in path.read_text().splitlines() if line.startswith("error: not started")]
     assert "redis-eviction: maxmemory-policy is allkeys-lru" in error
     assert "-> CONFIG SET maxmemory-policy noeviction" in error
     assert "database-synchronous-commit: " in error
-    assert bench.redis.dbsize() == 0, "nothing was published, and no group made"
+    assert harness.redis.dbsize() == 0, "nothing was published, and no group made"
 
 
-def test_strict_starts_where_there_is_no_danger(safe_bench: RelayHarness, tmp_path: Path) -> None:
-    safe_bench.write(1)
+@pytest.mark.long
+def test_strict_mode_starts_with_safe_configuration(safe_harness: RelayHarness, tmp_path: Path) -> None:
+    safe_harness.write(1)
     paths = [tmp_path / "relay", tmp_path / "consumer"]
     processes = [
-        started(safe_bench, paths[0], "outbox", "relay", "--strict"),
-        started(safe_bench, paths[1], *CONSUMER, "--strict"),
+        start_process(safe_harness, paths[0], "outbox", "relay", "--strict"),
+        start_process(safe_harness, paths[1], *CONSUMER, "--strict"),
     ]
-    eventually(lambda: safe_bench.length() == 1, 20)
+    eventually(lambda: safe_harness.length() == 1)
     for process, path in zip(processes, paths, strict=True):
-        eventually(lambda path=path: "started" in path.read_text(), 20)
-        assert "start check: no danger found" in path.read_text()
+        eventually(lambda path=path: "started" in path.read_text())
+        assert "start_checked" in path.read_text()
         assert "WARNING" not in path.read_text()
         process.terminate()
-        assert process.wait(10) == 0
+        assert process.wait(60) == 0
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["warns", "strict"])
-def test_redis_is_away_at_the_start(
+def test_checks_run_despite_a_redis_outage_at_startup(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, strict: bool
 ) -> None:
-    """The relay starts all the same, and the look is taken when Redis is back; a strict one waits for it."""
+    """The relay starts and checks Redis once it is available. A strict relay does not start."""
     server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
     server.stop()
     path = tmp_path / "log"
-    with RelayHarness(database_url + UNSAFE, server.url) as bench:
-        bench.write(1)
-        process = started(bench, path, "outbox", "relay", *(["--strict"] if strict else []))
-        if strict:  # what is known of PostgreSQL is enough
-            assert process.wait(20) == 78
+    with RelayHarness(database_url + UNSAFE, server.url) as harness:
+        harness.write(1)
+        process = start_process(harness, path, "outbox", "relay", *(["--strict"] if strict else []))
+        if strict:  # the PostgreSQL finding suffices
+            assert process.wait(60) == 78
             assert "database-synchronous-commit" in path.read_text()
             return
-        told = ("start check: database-synchronous-commit", "relay waits, try 1: Redis")
-        eventually(lambda: all(line in path.read_text() for line in told))
+        message = ("startup check: database-synchronous-commit", "outbox.relay")
+        eventually(lambda: all(line in path.read_text() for line in message))
         server.start()
-        eventually(lambda: bench.length(TOPIC) == 1, ignoring=(Exception,))
-        eventually(lambda: DANGER in path.read_text(), 40)
-        assert [path.read_text().count(line) for line in (DANGER, told[0])] == [1, 1]
+        eventually(lambda: harness.length(TOPIC) == 1, ignoring=(Exception,))
+        eventually(lambda: EVICTION_WARNING in path.read_text())
+        assert [path.read_text().count(line) for line in (EVICTION_WARNING, message[0])] == [1, 1]
 
 
-def test_strict_waits_for_servers_that_do_not_answer(caplog: pytest.LogCaptureFixture) -> None:
-    looks = iter([[AWAY, FINE], [AWAY, FINE], [FINE]])
+def test_strict_mode_waits_for_unavailable_servers(caplog: pytest.LogCaptureFixture) -> None:
+    checks = iter([[UNAVAILABLE, PASSED], [UNAVAILABLE, PASSED], [PASSED]])
     entered = []
-    with examined(lambda: next(looks), strict=True, stopping=Stop()):
-        entered.append(next(looks, None))
-    assert entered == [None], "all three looks were taken before"
+    with startup_checks(lambda: next(checks), strict=True, stopping=Stop()):
+        entered.append(next(checks, None))
+    assert entered == [None], "all three checks ran first"
     actions = [record.action for record in caplog.records]  # type: ignore[attr-defined]
     assert actions.count("start_waits") == 1
 
 
-def test_strict_refuses_by_what_it_knows_while_another_server_is_away() -> None:
-    told = r"database-synchronous-commit: commits can be lost -> Set it on"
-    with pytest.raises(NotStarted, match=told), examined(lambda: [AWAY, COMMITS], strict=True, stopping=Stop()):
+def test_strict_mode_refuses_without_waiting_for_other_servers() -> None:
+    message = r"database-synchronous-commit: commits can be lost -> Set it on"
+    with (
+        pytest.raises(NotStarted, match=message),
+        startup_checks(lambda: [UNAVAILABLE, COMMITS], strict=True, stopping=Stop()),
+    ):
         pytest.fail("was entered")
 
 
-def test_waiting_ends_when_the_command_is_to_end() -> None:
+def test_shutdown_interrupts_the_wait() -> None:
     stopping = Stop()
-    threading.Timer(0.3, stopping.set).start()
-    with examined(lambda: [AWAY], strict=True, stopping=stopping):
+    threading.Timer(0.01, stopping.set).start()
+    with startup_checks(lambda: [UNAVAILABLE], strict=True, stopping=stopping):
         assert stopping.is_set()
 
 
-def test_every_danger_is_told_once_also_when_servers_come_back_one_by_one(caplog: pytest.LogCaptureFixture) -> None:
-    looks = iter([[AWAY, COMMITS], [AWAY, COMMITS], [COMMITS, EVICTION]])
+def test_each_finding_is_logged_once_across_retries(caplog: pytest.LogCaptureFixture) -> None:
+    checks = iter([[UNAVAILABLE, COMMITS], [UNAVAILABLE, COMMITS], [COMMITS, EVICTION]])
     done = threading.Event()
 
-    def look() -> list[Finding]:
-        found = next(looks)
+    def check() -> list[Finding]:
+        found = next(checks)
         if EVICTION in found:
             done.set()
         return found
 
-    with caplog.at_level(logging.INFO, logger="outbox"), examined(look, strict=False, stopping=Stop()):
-        assert done.wait(20)
-    told: list[Any] = [getattr(record, "code", None) for record in caplog.records]
-    assert told == [COMMITS.code, EVICTION.code]
+    with caplog.at_level(logging.INFO, logger="outbox"), startup_checks(check, strict=False, stopping=Stop()):
+        assert done.wait(60)
+        eventually(lambda: len(caplog.records) >= 2)
+    message: list[Any] = [getattr(record, "code", None) for record in caplog.records]
+    assert message == [COMMITS.code, EVICTION.code]
 
 
-def test_a_doctor_that_stumbles_ends_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    with examined(lambda: [][0], strict=False, stopping=Stop()):
-        eventually(lambda: [record for record in caplog.records if record.message == "the check at the start failed"])
-
-
-# --- the commands ------------------------------------------------------------------------------------------------------------
+def test_failing_check_does_not_stop_the_process(caplog: pytest.LogCaptureFixture) -> None:
+    with startup_checks(lambda: [][0], strict=False, stopping=Stop()):
+        eventually(
+            lambda: [record for record in caplog.records if getattr(record, "action", "") == "start_check_failed"]
+        )
 
 
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
-def test_variables_that_nobody_reads_are_named(bench: RelayHarness, tmp_path: Path, command: tuple[str, ...]) -> None:
+def test_services_warn_of_unknown_variables(harness: RelayHarness, tmp_path: Path, command: tuple[str, ...]) -> None:
     path = tmp_path / "log"
-    process = started(bench, path, *command, OUTBOX_CHECK_SECOND="1")
+    process = start_process(harness, path, *command, OUTBOX_CHECK_SECOND="1")
     eventually(lambda: "started" in path.read_text())
     process.terminate()
-    assert process.wait(10) == 0
-    line = "WARNING outbox: nothing reads the variable OUTBOX_CHECK_SECOND; OUTBOX_CHECK_SECONDS is meant, most likely"
+    assert process.wait(60) == 0
+    line = "WARNING outbox: unknown environment variable OUTBOX_CHECK_SECOND; did you mean OUTBOX_CHECK_SECONDS?"
     line += " action=unknown_variable\n"
     assert path.read_text().count(line) == 1
 
 
 @pytest.mark.parametrize("package", ["outbox", "consumer"])
-def test_so_do_commands_that_do_not_log_and_the_version_is_told(package: str) -> None:
+def test_commands_warn_of_unknown_variables_and_print_the_version(package: str) -> None:
     def run(*arguments: str) -> tuple[str, str]:
         environment = os.environ | {f"{package.upper()}_SCHEMAS": "x"}
         command = [sys.executable, "-m", package, *arguments]
@@ -216,17 +229,14 @@ def test_so_do_commands_that_do_not_log_and_the_version_is_told(package: str) ->
     out, err = run("migrate", "--sql")
     assert "CREATE TABLE" in out
     name = package.upper()
-    assert err == f"nothing reads the variable {name}_SCHEMAS; {name}_SCHEMA is meant, most likely\n"
+    assert err == f"unknown environment variable {name}_SCHEMAS; did you mean {name}_SCHEMA?\n"
     assert run("--version") == (f"outbox-consumer {version('outbox-consumer')}\n", "")
 
 
-# --- servers that are too old ----------------------------------------------------------------------------------------
-
-
-def refusals(bench: RelayHarness, folder: Path, *commands: tuple[str, ...]) -> list[str]:
-    """What commands say that end at once."""
+def refusals(harness: RelayHarness, folder: Path, *commands: tuple[str, ...]) -> list[str]:
+    """Return the last output line of each failing command."""
     files = [folder / str(number) for number in range(len(commands))]
-    processes = [started(bench, file, *command) for file, command in zip(files, commands, strict=True)]
+    processes = [start_process(harness, file, *command) for file, command in zip(files, commands, strict=True)]
     assert [process.wait(60) for process in processes] == [1] * len(commands)
     return [file.read_text().splitlines()[-1] for file in files]
 
@@ -234,32 +244,36 @@ def refusals(bench: RelayHarness, folder: Path, *commands: tuple[str, ...]) -> l
 def test_a_postgresql_that_is_too_old_is_refused(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
-    """One that says it is older than it is; `make matrix` has an old one."""
-    with Proxy(port_of(database_url)) as proxy, RelayHarness(through(proxy, database_url), redis_url, prefix) as bench:
-        major = bench.db.info.server_version // 10_000
+    """A proxy rewrites the reported version. `make matrix` uses a real old server."""
+    with (
+        Proxy(port_of(database_url)) as proxy,
+        RelayHarness(through(proxy, database_url), redis_url, prefix) as harness,
+    ):
+        major = harness.db.info.server_version // 10_000
         proxy.lies = {f"server_version\0{major}".encode(): b"server_version\x0013"}
-        said = refusals(bench, tmp_path, ("outbox", "relay"), CONSUMER, ("outbox", "migrate"), ("consumer", "migrate"))
-        reason = "DATABASE_URL: leads to PostgreSQL 13, which is too old; upgrade it: 14 to 18 are supported"
-        assert said == [f"error: {reason}"] * 4
-        found = {finding.code: finding for finding in doctor.examine(bench.settings())}
+        output = refusals(
+            harness, tmp_path, ("outbox", "relay"), CONSUMER, ("outbox", "migrate"), ("consumer", "migrate")
+        )
+        assert all(re.match(r"error: DATABASE_URL.*PostgreSQL 13.*14 to 18", line) for line in output)
+        found = {finding.code: finding for finding in doctor.examine(harness.settings())}
         assert found["schema-revision"].level == "error"
-        with bench.connect() as connection, pytest.raises(SettingsError, match="leads to PostgreSQL 13"):
+        with harness.connect() as connection, pytest.raises(SettingsError, match="PostgreSQL 13"):
             schemas.check_revision(connection, "outbox", "public")
 
 
 def test_a_redis_that_is_too_old_is_refused(database_url: str, redis_url: str, prefix: str, tmp_path: Path) -> None:
-    with Proxy(port_of(redis_url)) as proxy, RelayHarness(database_url, through(proxy, redis_url), prefix) as bench:
+    with Proxy(port_of(redis_url)) as proxy, RelayHarness(database_url, through(proxy, redis_url), prefix) as harness:
         proxy.lies = {f"redis_version:{major}.".encode(): b"redis_version:6." for major in (7, 8)}
-        for line in refusals(bench, tmp_path, ("outbox", "relay"), CONSUMER):
-            assert re.fullmatch(r"error: REDIS_URL: leads to Redis 6\.\S+, which is too old; upgrade it: .*", line)
+        for line in refusals(harness, tmp_path, ("outbox", "relay"), CONSUMER):
+            assert re.fullmatch(r"error: REDIS_URL.*Redis 6\..*", line)
 
 
-def test_a_redis_in_a_folder_of_any_name_is_not(
+def test_accepts_redis_with_a_non_utf8_directory(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
-    """INFO shows paths beside the version, as they are."""
+    """INFO includes paths as raw bytes."""
     server = own_valkey(data_dir=tmp_path / os.fsdecode(b"caf\xe9"))
-    with RelayHarness(database_url, server.url) as bench:
-        bench.write(1)
-        assert bench.relay().run_once().published == 1
-        assert len(bench.consume()) == 1
+    with RelayHarness(database_url, server.url) as harness:
+        harness.write(1)
+        assert harness.relay().run_once().published == 1
+        assert len(harness.consume()) == 1

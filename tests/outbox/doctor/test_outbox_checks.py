@@ -1,0 +1,134 @@
+"""Checks of partitions, retention, groups and publishing."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox.cli.status_text import status_lines
+from outbox.doctor import examine
+from outbox.errors import StaleRelay
+from outbox.operations import overview, status
+from outbox.operations.rates import problems
+from outbox.postgres import schema
+from tests.support.outbox_findings import GROUP, finding_for, single
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually
+
+
+def test_reports_missing_partitions_and_rows_in_default(harness: RelayHarness) -> None:
+    assert finding_for(harness, "partitions-ahead").level == "ok", "the outbox is empty"
+    harness.write(3)
+    assert finding_for(harness, "partitions-ahead").level == "warning", "no relay has run yet"
+    found = finding_for(harness, "default-partition")
+    assert (found.level, found.what) == ("warning", "3 events are in outbox_default")
+    drain(harness.relay())
+    assert (finding_for(harness, "partitions-ahead").level, finding_for(harness, "default-partition").level) == (
+        "ok",
+        "ok",
+    )
+    assert finding_for(harness, "partitions-ahead", partition_rows=10_000_000).level == "warning"
+
+
+def test_lane_mismatch_is_an_error(harness: RelayHarness) -> None:
+    harness.write(1)
+    drain(harness.relay())
+    assert finding_for(harness, "lanes").level == "ok"
+    found = finding_for(harness, "lanes", lanes={TOPIC: 2})
+    assert found.level == "error"
+    assert TOPIC in found.what
+
+
+def test_short_ledger_retention_is_an_error(harness: RelayHarness) -> None:
+    found = finding_for(harness, "retention")
+    assert found.level == "ok"
+    assert found.what.endswith(" 8 days (CONSUMER_LEDGER_RETENTION_DAYS)")
+    harness.write(1)
+    harness.write(1, topic="other")
+    drain(harness.relay())
+    harness.db.execute(
+        "INSERT INTO public.consumer_retention (consumer, topic, retention_seconds) "
+        "VALUES ('ledger', %s, 864000), ('ledger', 'other', 864000), ('strange', 'elsewhere', 86400)",
+        (TOPIC,),
+    )
+    assert finding_for(harness, "retention").what.endswith("1 consumer in this database")
+    found = finding_for(harness, "retention", stream_keep_seconds=4 * 86_400)
+    assert found.level == "error"
+    assert "12 days" in found.what
+    assert "10 days for consumer ledger" in found.what
+    assert "then consumer forget ledger." in found.do
+    assert (
+        single(examine(harness.settings(stream_keep_seconds=4 * 86_400), None, "elsewhere"), "retention").level == "ok"
+    )
+
+
+def test_reports_missing_and_stalled_groups(harness: RelayHarness) -> None:
+    assert finding_for(harness, "groups").level == "ok"
+    transport = harness.transport()
+    harness.write(3)
+    relay = harness.relay(trim_seconds=0.001)
+    drain(relay)
+    transport.open(GROUP, [TOPIC])
+    eventually(lambda: drain(relay) and harness.one("SELECT count(*) FROM public.outbox_group"))
+    assert finding_for(harness, "groups").what.startswith("1 ")
+    harness.db.execute("UPDATE public.outbox_group SET acked_at = acked_at - interval '2 days'")
+    found = finding_for(harness, "group-silent")
+    assert found.level == "warning"
+    assert all(value in found.what for value in (GROUP, TOPIC, "2 days", "3 unacknowledged"))
+    harness.db.execute("UPDATE public.outbox_group SET acked = 1000")
+    assert finding_for(harness, "groups").level == "ok", "the group has no backlog"
+    transport.drop_group(GROUP, TOPIC)
+    assert finding_for(harness, "group-missing").level == "warning"
+    harness.redis.delete(harness.key())
+    assert finding_for(harness, "group-missing").level == "warning"
+    harness.redis.set(harness.key(), "x")
+    assert finding_for(harness, "stream-unusable").level == "error"
+
+
+def test_reports_a_missing_relay(harness: RelayHarness) -> None:
+    assert finding_for(harness, "relay-missing").level == "ok"
+    harness.write(3)
+    found = finding_for(harness, "relay-missing")
+    assert (found.level, "outbox relay" in found.do) == ("warning", True)
+    assert "3 unpublished events" in "\n".join(status_lines(status(harness.settings())))
+    relay = harness.relay()
+    drain(relay)
+    harness.write()
+    assert finding_for(harness, "relay-missing").level == "ok"
+    relay.close()
+    harness.redis.delete(harness.key())
+    assert finding_for(harness, "relay-missing").level == "warning"
+
+
+def test_reports_a_topic_without_consumers(harness: RelayHarness) -> None:
+    harness.write(1, topic="order")
+    harness.write(1, topic="orders")
+    relay = harness.relay(lanes={"orders": 2})
+    drain(relay)
+    harness.transport().open(GROUP, ["orders:0", "orders:1"])
+    findings = examine(harness.settings(lanes={"orders": 2}))
+    assert "topic order " in single(findings, "topic-unread").what
+    harness.transport().open(GROUP, ["order"])
+    assert finding_for(harness, "topic-unread").level == "ok"
+
+
+def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarness, empty_database_url: str) -> None:
+    """Covers a stream owned by another outbox, then a later epoch."""
+    harness.write(2)
+    relay = harness.relay()
+    drain(relay)
+    schema.upgrade(empty_database_url, "outbox")
+    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+        other.write(3)
+        assert "outbox new-epoch" in finding_for(other, "stream-unusable").do, "before its relay has begun"
+        other.relay().run_once()
+        assert "outbox new-epoch" in finding_for(other, "stream-unusable").do
+        assert "outbox new-epoch" in "\n".join(status_lines(status(other.settings())))
+        assert "outbox new-epoch" in " ".join(found.do for found in problems(overview(other.settings())))
+    harness.redis.hset(f"{harness.key()}:relay", "batch", "7:1:of-a-new-primary")
+    with pytest.raises(StaleRelay) as refused:
+        harness.relay().run_once()
+    relay.close()
+    found = finding_for(harness, "stale-relay")
+    assert f"{found.what}. {found.do}" == str(refused.value)
+    assert str(refused.value) in "\n".join(status_lines(status(harness.settings())))
+    assert problems(overview(harness.settings())) == [found]

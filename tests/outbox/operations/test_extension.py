@@ -1,0 +1,38 @@
+"""Loading the consumer extension."""
+
+import functools
+import importlib.metadata
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from outbox import extension
+from outbox.errors import SettingsError
+
+
+@pytest.fixture(autouse=True)
+def empty_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extension, "_load", functools.cache(extension._load.__wrapped__))
+
+
+def test_installed_extension_implements_the_protocol() -> None:
+    required = {name for name in vars(extension.ConsumerExtension) if not name.startswith("_")}
+    assert required <= set(dir(extension.consumer_extension()))
+
+
+def test_missing_entry_point_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: [])
+    with pytest.raises(SettingsError, match=r"outbox\.extensions"):
+        extension.consumer_extension()
+
+
+def test_concurrent_callers_import_it_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load() -> object:
+        time.sleep(0.05)  # simulates a slow import
+        return object()
+
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: [SimpleNamespace(load=load)])
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(lambda _: extension.consumer_extension(), range(4)))) == 1

@@ -1,0 +1,105 @@
+"""The `outbox replay` command."""
+
+from __future__ import annotations
+
+import os
+import pty
+import re
+import sys
+from contextlib import suppress
+
+import pytest
+
+from outbox.transport import side_stream
+from tests.support import forkserver
+from tests.support.paths import ROOT
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.replays import command, server_urls, start_process
+from tests.support.waiting import eventually
+
+
+def test_unusable_stream_fails_with_a_resume_command(harness: RelayHarness) -> None:
+    harness.write(3)
+    drain(harness.relay())
+    harness.redis.set(harness.key(side_stream(TOPIC, "x")), "no stream")
+    done = command(harness, "--group", "x", "--yes")
+    assert done.returncode == 1
+    assert "stopped after 0 events; resume with: outbox replay --group x --rate 2000.0 --after 0 --yes" in done.stderr
+    assert "WRONGTYPE" in done.stderr
+
+
+def test_command_previews_and_requires_confirmation(harness: RelayHarness) -> None:
+    ids = harness.write(5)
+    harness.write(2, topic="other")
+    drain(harness.relay())
+    harness.db.execute("UPDATE public.outbox SET created_at = '2026-01-31T12:00:00Z'")
+    when = "recorded from 2026-01-31T12:00:00+00:00 to 2026-01-31T12:00:00+00:00"
+    output = command(harness)
+    assert (output.returncode, re.sub(r"2026-01-31T\S+", "2026-01-31T12:00:00+00:00", output.stdout).splitlines()) == (
+        0,
+        [
+            "7 events selected for replay to all consumers",
+            f"  {TOPIC}: 5, {when}",
+            f"  other: 2, {when}",
+            "no changes made; add --yes to proceed",
+        ],
+    )
+    assert harness.length() == 5
+    done = command(harness, "--topic", TOPIC, "--batch", "1", "--after", "2", "--group", "wallet", "--yes")
+    assert done.returncode == 0, done.stderr
+    assert f"  {TOPIC}:@wallet: 3, " in done.stdout
+    assert "3 events republished" in done.stdout
+    assert "wallet is not registered" in done.stderr
+    assert harness.ids(side_stream(TOPIC, "wallet")) == ids[2:]
+    for option, value, rule in (
+        ("--since", "yesterday", "--since: "),
+        ("--batch", "1-2-3", "--batch: "),
+        *(("--group", name, "consumer name: must match") for name in ("", 'x"; DROP', "a:b", "{a}")),
+        ("--batch", "1-99", "batches: "),
+    ):
+        wrong = command(harness, option, value)
+        assert (wrong.returncode, f"error: {rule}" in wrong.stderr) == (2 if rule.startswith("--") else 1, True), (
+            wrong.stderr
+        )
+
+
+@pytest.mark.long
+def test_excludes_events_recorded_during_the_replay(harness: RelayHarness) -> None:
+    """They were not confirmed, and busy producers would keep the replay from finishing."""
+    ids = harness.write(300)
+    drain(harness.relay())
+    process = start_process(harness, "--group", "x", "--rate", "200")
+    side = side_stream(TOPIC, "x")
+    eventually(lambda: harness.length(side) > 0)
+    harness.write(300)
+    output, _ = process.communicate(timeout=30)
+    assert output.splitlines()[-1] == "300 events republished"
+    assert harness.ids(side) == ids
+    fast = command(harness, "--rate", "inf", "--group", "y", "--yes")
+    assert (fast.returncode, harness.length(side_stream(TOPIC, "y"))) == (0, 600), fast.stderr
+
+
+@pytest.mark.parametrize("answer", ["y", "n"])
+def test_prompts_and_shows_progress_on_a_terminal(harness: RelayHarness, answer: str) -> None:
+    harness.write(5)
+    drain(harness.relay())
+    ours, theirs = pty.openpty()
+    process = forkserver.Child(
+        [sys.executable, "-m", "outbox", "replay", "--id", harness.ids()[0]],
+        cwd=ROOT,
+        env=os.environ | server_urls(harness),
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+    )
+    harness.processes.append(process)
+    os.close(theirs)
+    os.write(ours, f"{answer}\n".encode())
+    assert process.wait(60) == (0 if answer == "y" else 1)
+    output = ""
+    with suppress(OSError):  # the other end is closed
+        while part := os.read(ours, 10_000):
+            output += part.decode()
+    os.close(ours)
+    assert "Publish them? [y/N]" in output
+    assert ("100%" in output, harness.length()) == (answer == "y", 6 if answer == "y" else 5), output
