@@ -5,22 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from consumer.cli.dead_letters import DryRun, Schema, print_list, run_steps
+from consumer.cli.options import DryRun, Schema, load_settings
+from consumer.cli.output import DEFAULT_LIMIT, print_list, run_steps
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import Chosen, choose
-from consumer.operations.dead_letters import requeue as requeued
-from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, foreseen, opened, status_of
-from consumer.operations.jobs import cancel as cancelled
-from consumer.operations.views import ended, job_line, job_record, job_told, summary
-from consumer.settings import ConsumerSettings
+from consumer.operations.dead_letters import requeue as requeue_chosen
+from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, open_job_admin, predict_cancellation, status_of
+from consumer.operations.jobs import cancel as cancel_job
+from consumer.operations.views import describe_cancellation, job_line, job_lines, job_record, job_summary
 from outbox.cli import completion
-from outbox.cli.commands import Json, WrongCommandLine, warn_of_unknown_variables
+from outbox.cli.commands import Json, WrongCommandLine
 from outbox.retry import Stop
-from outbox.settings import RelaySettings
 
 app = typer.Typer(
     name="jobs",
@@ -45,8 +44,6 @@ Name = Annotated[
 ]
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Full job IDs.")]
 
-_SHOWN = 100
-
 
 @app.command("list")
 def list_jobs(
@@ -70,22 +67,24 @@ def list_jobs(
 
     Example: running jobs and their processes: consumer jobs list mail --status running
     """
-    for each in status or ():
-        if each not in OPEN + FINISHED:
-            raise WrongCommandLine(f"--status: must be one of {', '.join(OPEN + FINISHED)}, is {each!r}")
+    for name in status or ():
+        if name not in OPEN + FINISHED:
+            raise WrongCommandLine(f"--status: must be one of {', '.join(OPEN + FINISHED)}, got {name!r}")
     chosen = list(dict.fromkeys(status or OPEN))
-    with _opened(schema) as desk:
-        desk.check_queue(queue)
+    with _open_admin(schema) as admin:
+        admin.check_queue(queue)
         if as_json:
-            print_list(summary(one) for each in chosen for one in islice(desk.jobs(queue, each), limit))
+            print_list(job_summary(job) for name in chosen for job in islice(admin.jobs(queue, name), limit))
             return
         number = 0
-        for each in chosen:
-            for number_of_it, one in enumerate(desk.jobs(queue, each), 1):
-                if number_of_it > (limit or _SHOWN):
-                    typer.echo(f"these are the first {limit or _SHOWN:,} {each} ones: see --limit", err=True)
+        for name in chosen:
+            for position, job in enumerate(admin.jobs(queue, name), 1):
+                if position > (limit or DEFAULT_LIMIT):
+                    typer.echo(
+                        f"showing the first {limit or DEFAULT_LIMIT:,} {name} jobs; raise --limit to see more", err=True
+                    )
                     break
-                typer.echo(job_line(one))
+                typer.echo(job_line(job))
                 number += 1
         if not number:
             typer.echo(
@@ -108,15 +107,15 @@ def show(
 
     Example: consumer jobs show mail 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --payload
     """
-    with _opened(schema) as desk:
-        desk.check_queue(queue)
-        consumers = sorted(desk.owners[queue])
-        found = desk.all_known(id, consumers, [queue])
+    with _open_admin(schema) as admin:
+        admin.check_queue(queue)
+        consumers = sorted(admin.owners[queue])
+        found = admin.find_jobs(id, consumers, [queue])
         if as_json:
-            print_list(job_record(desk, queue, one, payload) for one in found)
+            print_list(job_record(admin, queue, job, payload) for job in found)
             return
-        for number, one in enumerate(found):
-            typer.echo("\n" * (number > 0) + "\n".join(job_told(desk, queue, one, payload)))
+        for number, job in enumerate(found):
+            typer.echo("\n" * (number > 0) + "\n".join(job_lines(admin, queue, job, payload)))
 
 
 @app.command()
@@ -139,24 +138,24 @@ def cancel(
 
     Example: consumer jobs cancel mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --dry-run
     """
-    with _opened(schema) as desk:
-        desk.check_consumer(consumer)
-        queues = desk.queues_of(consumer)
-        found = desk.all_known(id, [consumer], queues, unseen=unseen)
-        operations, stayed, ends = Operations(consumer, desk.schema), False, []
-        for one in found:
-            end = (
-                foreseen(one, consumer)
+    with _open_admin(schema) as admin:
+        admin.check_consumer(consumer)
+        queues = admin.queues_of(consumer)
+        found = admin.find_jobs(id, [consumer], queues, unseen=unseen)
+        operations, incomplete, results = Operations(consumer, admin.schema), False, []
+        for job in found:
+            result = (
+                predict_cancellation(job, consumer)
                 if dry_run
-                else cancelled(desk.connection, operations, desk.lists, one.queue or queues[0], one.id)
+                else cancel_job(admin.connection, operations, admin.lists, job.queue or queues[0], job.id)
             )
-            stayed |= end.status != "cancelled"
-            ends.append({"id": str(one.id), "status": end.status, "before": end.before})
+            incomplete |= result.status != "cancelled"
+            results.append({"id": str(job.id), "status": result.status, "before": result.before})
             if not as_json:
-                typer.echo(f"{one.id}  {ended(end, one, consumer, dry_run)}")
+                typer.echo(f"{job.id}  {describe_cancellation(result, job, consumer, dry_run)}")
         if as_json:
-            print_list(ends)
-    if stayed:
+            print_list(results)
+    if incomplete:
         raise typer.Exit(3)
 
 
@@ -171,26 +170,24 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
 
     Example: consumer jobs requeue mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11
     """
-    with _opened(schema) as desk:
-        desk.check_consumer(consumer)
-        found = desk.all_known(id, [consumer], desk.queues_of(consumer))
-        others = [one for one in found if not one.dead]
-        for one in others:
-            typer.echo(f"{one.id}  {status_of(one)}: is no dead letter", err=True)
-        operations, stopping = Operations(consumer, desk.schema), Stop()
-        selection = Selection(events=tuple(one.id for one in found if one.dead))
+    with _open_admin(schema) as admin:
+        admin.check_consumer(consumer)
+        found = admin.find_jobs(id, [consumer], admin.queues_of(consumer))
+        others = [job for job in found if not job.dead]
+        for job in others:
+            typer.echo(f"{job.id}  {status_of(job)}: not a dead letter", err=True)
+        operations, stopping = Operations(consumer, admin.schema), Stop()
+        selection = Selection(events=tuple(job.id for job in found if job.dead))
         if selection.events or as_json:
-            chosen = choose(desk.connection, operations, selection) if selection.events else Chosen([], 0)
-            steps = requeued(desk.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
+            chosen = choose(admin.connection, operations, selection) if selection.events else Chosen([], 0)
+            steps = requeue_chosen(admin.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
             run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
     if others:
         raise typer.Exit(3)
 
 
 @contextmanager
-def _opened(schema: str | None) -> Iterator[JobAdmin]:
-    warn_of_unknown_variables(ConsumerSettings, RelaySettings)
-    overrides: dict[str, Any] = {"schema_name": schema} if schema else {}
-    settings = ConsumerSettings(**overrides)
-    with opened(settings, settings.schema_name) as desk:
-        yield desk
+def _open_admin(schema: str | None) -> Iterator[JobAdmin]:
+    settings = load_settings(schema)
+    with open_job_admin(settings, settings.schema_name) as admin:
+        yield admin

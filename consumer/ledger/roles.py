@@ -17,7 +17,7 @@ CONSUMING: Final[Rights] = {
     "consumer_retention": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: Additional privileges for retention cleanup.
-UPKEEP: Final[Rights] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
+MAINTENANCE: Final[Rights] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
 DEAD_LETTERS: Final[Rights] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
 
 _READING: Final[Rights] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
@@ -32,11 +32,11 @@ _OPERATING: Final[Rights] = {
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.
 ROLES: Final[Mapping[str, Role]] = {
     "consumer": Role(
-        "runs `consumer run`", both(CONSUMING, both(UPKEEP, DEAD_LETTERS)), owns="processed_messages"
+        "runs `consumer run`", both(CONSUMING, both(MAINTENANCE, DEAD_LETTERS)), owns="processed_messages"
     ),
-    "relay": Role("compares how long the ledger remembers", {"consumer_retention": "SELECT"}),
+    "relay": Role("reads the ledger's retention", {"consumer_retention": "SELECT"}),
     "operator": Role(
         "requeues and discards dead letters, cancels jobs", both(_READING, _OPERATING), sees_sessions=True
     ),
-    "monitor": Role("looks, payloads included, and changes nothing", _READING, sees_sessions=True),
-}  # fmt: skip
+    "monitor": Role("has read-only access, including payloads", _READING, sees_sessions=True),
+}

@@ -1,1 +1,9 @@
-"""Operator tasks: dead letters, jobs, reconciliation and diagnostics."""
+"""Operator tasks, shared by the command line and the dashboard.
+
+* `dead_letters`: requeue and discard dead letters.
+* `jobs`: look up and cancel jobs.
+* `reconcile`: compare an outbox with a ledger.
+* `doctor`: diagnose a consumer's servers and tables.
+* `filters`: parse filters for dead letters and waiting events.
+* `views`: format dead letters, waiting events and jobs as text or JSON.
+"""

@@ -24,7 +24,7 @@ from outbox.retry import Stop
 #: Dead letters per transaction.
 _PAGE = 200
 #: Lock timeout, for when a consumer is processing a dead event whose ledger row was purged.
-_PATIENCE_SECONDS = 2.0
+_LOCK_TIMEOUT_SECONDS = 2.0
 #: Maximum (reason, type) pairs and example numbers to report.
 _KINDS, _EXAMPLES = 20, 20
 
@@ -40,7 +40,7 @@ class Kept(enum.StrEnum):
 
 
 #: Skip reason by dead letter number; None if not skipped.
-_Ends = dict[int, Kept | None]
+_Results = dict[int, Kept | None]
 
 
 @dataclass(slots=True)
@@ -84,14 +84,14 @@ class Progress:
     kept: Counter[Kept] = field(default_factory=Counter)
     examples: dict[Kept, list[int]] = field(default_factory=dict)
 
-    def _add(self, ends: _Ends) -> None:
-        self.seen += len(ends)
-        for number, why in ends.items():
-            if why is None:
+    def _add(self, results: _Results) -> None:
+        self.seen += len(results)
+        for number, reason in results.items():
+            if reason is None:
                 self.done += 1
                 continue
-            self.kept[why] += 1
-            examples = self.examples.setdefault(why, [])
+            self.kept[reason] += 1
+            examples = self.examples.setdefault(reason, [])
             if len(examples) < _EXAMPLES:
                 examples.append(number)
 
@@ -137,29 +137,29 @@ def requeue(
         psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
-    def step(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
-        ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
+    def step(numbers: Sequence[int], first: Sequence[int]) -> _Results:
+        results: _Results = dict.fromkeys(numbers, Kept.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
         for number, event_id, cut in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
-            twice = event_id is not None and event_id in wanted
-            ends[number] = Kept.CUT if cut else Kept.WAITING if twice else None
-            if not cut and not twice:
+            duplicate = event_id is not None and event_id in wanted
+            results[number] = Kept.CUT if cut else Kept.WAITING if duplicate else None
+            if not cut and not duplicate:
                 wanted[event_id or number] = number
         ids = {event_id for event_id in wanted if isinstance(event_id, uuid.UUID)}
         outcomes = operations.actions.outcomes(connection, ids, lock=False)
-        forgotten = set[uuid.UUID]()
+        restored = set[uuid.UUID]()
         if not dry_run:
-            forgotten = operations.actions.restore_ledger_rows(connection, ids - outcomes.keys())
+            restored = operations.actions.restore_ledger_rows(connection, ids - outcomes.keys())
             outcomes = operations.actions.outcomes(connection, ids, lock=True)
-        for event_id in ids - forgotten:
+        for event_id in ids - restored:
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
-                ends[wanted[event_id]] = _REASONS.get(outcome, Kept.DONE)
-        ready = [number for number, end in ends.items() if end is None]
+                results[wanted[event_id]] = _REASONS.get(outcome, Kept.DONE)
+        ready = [number for number, result in results.items() if result is None]
         if not dry_run:
             moved = operations.actions.requeue(connection, ready, first if past_gap else ())
-            ends |= dict.fromkeys(set(ready) - moved, Kept.WAITING)
-        return ends
+            results |= dict.fromkeys(set(ready) - moved, Kept.WAITING)
+        return results
 
     return _pages(connection, operations, chosen, step, stopping)
 
@@ -185,18 +185,18 @@ def discard(
         psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
-    def step(numbers: Sequence[int], _first: Sequence[int]) -> _Ends:
-        ends: _Ends = dict.fromkeys(numbers, Kept.GONE)
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> _Results:
+        results: _Results = dict.fromkeys(numbers, Kept.GONE)
         letters = operations.actions.find_dead_letters(connection, numbers, lock=True)
-        ends |= {number: None for number, _, _ in letters}
+        results |= {number: None for number, _, _ in letters}
         if forget:
             ids = {event_id for _, event_id, _ in letters if event_id}
             busy = set(operations.actions.outcomes(connection, ids, lock=False))
             busy -= set(operations.actions.outcomes(connection, ids, lock=True))
-            ends |= {number: Kept.BUSY for number, event_id, _ in letters if event_id in busy}
+            results |= {number: Kept.BUSY for number, event_id, _ in letters if event_id in busy}
             operations.actions.delete_ledger_rows(connection, ids - busy)
-        operations.actions.discard(connection, [number for number, end in ends.items() if end is None])
-        return ends
+        operations.actions.discard(connection, [number for number, result in results.items() if result is None])
+        return results
 
     return _pages(connection, operations, chosen, step, stopping)
 
@@ -209,15 +209,15 @@ def _pages(
     connection: Connection,
     operations: Operations,
     chosen: Chosen,
-    step: Callable[[Sequence[int], Sequence[int]], _Ends],
+    step: Callable[[Sequence[int], Sequence[int]], _Results],
     stopping: Stop | None,
 ) -> Iterator[Progress]:
     """Run `step` in one transaction per page. After a lock conflict, retry the page row by row."""
 
-    def transact(numbers: Sequence[int], first: Sequence[int]) -> _Ends:
+    def transact(numbers: Sequence[int], first: Sequence[int]) -> _Results:
         with connection.transaction():
             connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            operations.actions.set_lock_timeout(connection, _PATIENCE_SECONDS)
+            operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
             return step(numbers, first)
 
     progress = Progress()
@@ -225,17 +225,17 @@ def _pages(
         if stopping is not None and stopping.is_set():
             return
         try:
-            ends = transact(numbers, first)
-        except _HELD:
-            ends = {}
+            results = transact(numbers, first)
+        except _LOCK_CONFLICTS:
+            results = {}
             for number in numbers:
                 try:
-                    ends |= transact([number], first)
-                except _HELD:
-                    ends[number] = Kept.BUSY
-        progress._add(ends)
+                    results |= transact([number], first)
+                except _LOCK_CONFLICTS:
+                    results[number] = Kept.BUSY
+        progress._add(results)
         yield progress
 
 
 #: Lock conflicts with another transaction.
-_HELD = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
+_LOCK_CONFLICTS = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)

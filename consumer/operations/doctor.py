@@ -8,9 +8,9 @@ from contextlib import closing
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
-from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, UPKEEP
+from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE
 from consumer.settings import ConsumerSettings
-from consumer.worker import MARGIN_SECONDS  # one rule, and the worker refuses to start by it
+from consumer.worker import MARGIN_SECONDS  # the worker validates retention with the same margin
 from outbox.doctor import (
     Examination,
     Finding,
@@ -48,209 +48,228 @@ _PAUSE_SHARE = 0.8
 
 def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None) -> list[Finding]:
     """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding."""
-    seen, limits, facts = Examination(), limits or Limits(), None
-    connection = seen.ask(lambda: connect(settings, "consumer doctor"))
+    examination, limits, facts = Examination(), limits or Limits(), None
+    connection = examination.ask(lambda: connect(settings, "consumer doctor"))
     if connection is not None:
         with closing(connection):
-            facts = seen.facts(connection, settings)
+            facts = examination.facts(connection, settings)
             if facts is not None:
-                seen.add(database(facts))
-                seen.add(_settings(facts, settings))
+                examination.add(database(facts))
+                examination.add(_settings(facts, settings))
             if facts is not None and facts.transactions:
-                seen.add(transactions(connection, facts, limits))
-                seen.add(_prepared(connection, settings))
-                if seen.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
-                    seen.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
+                examination.add(transactions(connection, facts, limits))
+                examination.add(_prepared(connection, settings))
+                if examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
+                    examination.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
     streams = [stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))]
     side_streams = [] if consumer.has_queues else [side_stream(topic, consumer.name) for topic in consumer.topics]
-    with closing(transport(settings)) as there:
-        servers = facts_of(seen, there)
+    with closing(transport(settings)) as router:
+        servers = facts_of(examination, router)
         if servers:
-            seen.add(every_redis(servers, limits, _PAUSE_SHARE))
-            seen.add(redis_rights(there, [*streams, *side_streams], "consumer"))
-            seen.add(_streams(there, consumer, streams))
-            seen.add(_relay(there, consumer, settings))
-    seen.add(clocks(facts, servers, limits))
-    return seen.findings
+            examination.add(every_redis(servers, limits, _PAUSE_SHARE))
+            examination.add(redis_rights(router, [*streams, *side_streams], "consumer"))
+            examination.add(_streams(router, consumer, streams))
+            examination.add(_relay(router, consumer, settings))
+    examination.add(clocks(facts, servers, limits))
+    return examination.findings
 
 
 def _settings(facts: DatabaseFacts, settings: ConsumerSettings) -> Iterator[Finding]:
     limit = facts.idle_limit_seconds
     if 0 < limit < settings.claim_seconds:
         yield warning(
-            "idle-limit", f"PostgreSQL ends a session after {format_duration(limit)} without a statement in a transaction: a handler "
-            "that is busy with something else for so long is rolled back and runs again",
+            "idle-limit",
+            f"PostgreSQL terminates a session after {format_duration(limit)} idle in a transaction: a handler "
+            "that runs no statement for that long is rolled back and retried",
             "Keep slow work out of handlers (record a job instead), or raise idle_in_transaction_session_timeout for "
             "this role.",
-        )  # fmt: skip
-    else:
-        yield ok(
-            "idle-limit", "PostgreSQL ends no session within CONSUMER_CLAIM_SECONDS for being idle in a transaction"
         )
+    else:
+        yield ok("idle-limit", "idle_in_transaction_session_timeout is disabled or at least CONSUMER_CLAIM_SECONDS")
 
 
 def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Finding]:
     if isinstance(settings.prepare_threshold, int) and schemas.shares_prepared(connection):
         yield error(
-            "prepared-statements", "CONSUMER_PREPARE_THRESHOLD is set, and a pooler mixes up prepared statements of its clients: "
-            "the consumer does not start",
-            "Unset it, or let the pooler keep prepared statements (PgBouncer 1.22 or newer with max_prepared_statements).",
-        )  # fmt: skip
+            "prepared-statements",
+            "CONSUMER_PREPARE_THRESHOLD is set, but the pooler shares prepared statements between clients: "
+            "the consumer will not start",
+            "Unset it, or enable prepared statements in the pooler "
+            "(PgBouncer 1.22 or newer with max_prepared_statements).",
+        )
     else:
-        yield ok("prepared-statements", "prepared statements cannot meet the wrong session")
+        yield ok("prepared-statements", "prepared statements are not shared between clients")
 
 
 def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) -> Iterator[Finding]:
-    for_ever = settings.dead_letter_retention_days is None
-    yield upkeep_rights(connection, ledger.schema, UPKEEP if for_ever else both(UPKEEP, DEAD_LETTERS))
+    never_expire = settings.dead_letter_retention_days is None
+    yield upkeep_rights(connection, ledger.schema, MAINTENANCE if never_expire else both(MAINTENANCE, DEAD_LETTERS))
     yield partition_rights(connection, ledger.schema, "processed_messages")
     with reading(connection):
         ahead = ledger.partitions.seconds_ahead(connection)
-        sums = Operations(ledger.consumer, ledger.schema).totals(connection)
-        keeper = ledger.retention.holder(connection, MARGIN_SECONDS)
+        totals = Operations(ledger.consumer, ledger.schema).totals(connection)
+        holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.existing(connection)
-        lately = ledger.dead_letters.count_recent(
+        recent = ledger.dead_letters.count_recent(
             connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
         )
     yield from partitions(present, ledger.schema, "processed_messages")
     if ahead < settings.ledger_partition_days * 86_400:
         yield warning(
-            "ledger-partitions", f"partitions of the ledger reach {format_duration(max(ahead, 0))} ahead",
-            "Start the consumer, which makes them every minute; if one runs, see its log and partition-rights.",
-        )  # fmt: skip
+            "ledger-partitions",
+            f"ledger partitions extend {format_duration(max(ahead, 0))} ahead",
+            "Start the consumer, which creates them every minute. "
+            "If it is running, check its log and partition-rights.",
+        )
     else:
-        yield ok("ledger-partitions", f"partitions of the ledger reach {format_duration(ahead)} ahead")
-    if keeper is None:
-        yield ok("ledger-keeps", "the ledger forgets nothing yet: no consumer has said what it needs")
+        yield ok("ledger-partitions", f"ledger partitions extend {format_duration(ahead)} ahead")
+    if holder is None:
+        yield ok("ledger-keeps", "ledger cleanup has not started: no consumer has registered its retention")
     else:
-        yield _keeps(keeper, ledger.schema)
-    yield from _put_aside(ledger, sums)
-    yield _paused(ledger, settings, lately)
+        yield _retention_holder(holder, ledger.schema)
+    yield from _failures(ledger, totals)
+    yield _paused(ledger, settings, recent)
 
 
-def _put_aside(ledger: Ledger, sums: Sequence[tuple[str, str, int, float, float | None]]) -> Iterator[Finding]:
+def _failures(ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float | None]]) -> Iterator[Finding]:
     """Check for waiting events and dead letters."""
     schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
-    counts = {what: sum(number for kind, _, number, *_ in sums if kind == what) for what in ("waiting", "dead")}
-    told = {
-        what: ", ".join(f"{number:,} {reason}" for kind, reason, number, *_ in sums if kind == what) for what in counts
+    counts = {what: sum(number for kind, _, number, *_ in totals if kind == what) for what in ("waiting", "dead")}
+    by_reason = {
+        what: ", ".join(f"{number:,} {reason}" for kind, reason, number, *_ in totals if kind == what)
+        for what in counts
     }
-    oldest = max((seconds for kind, _, _, seconds, _ in sums if kind == "waiting"), default=0.0)
-    due = max((seconds or 0.0 for *_, seconds in sums), default=0.0)
+    oldest = max((seconds for kind, _, _, seconds, _ in totals if kind == "waiting"), default=0.0)
+    due = max((seconds or 0.0 for *_, seconds in totals), default=0.0)
     what = (
-        f"{counts['waiting']:,} events wait ({told['waiting']})"
+        f"{counts['waiting']:,} events are waiting ({by_reason['waiting']})"
         if counts["waiting"]
-        else "no event waits for another try"
+        else "no events are waiting for a retry"
     )
     if due >= _OVERDUE_SECONDS:
         yield warning(
-            "waiting-events", f"{what}, one has been due for {format_duration(due)}, and nobody has come to it",
-            "Start the consumer, or more processes of it.",
-        )  # fmt: skip
+            "waiting-events",
+            f"{what}; a retry is overdue by {format_duration(due)}",
+            "Start the consumer, or add processes.",
+        )
     elif counts["waiting"] >= _MANY_WAITING or oldest >= _LONG_WAITING_SECONDS:
         yield warning(
-            "waiting-events", f"{what}, the oldest has failed first {format_duration(oldest)} ago",
-            f"See what they fail with: consumer waiting {ledger.consumer}{schema}.",
-        )  # fmt: skip
+            "waiting-events",
+            f"{what}; the oldest first failed {format_duration(oldest)} ago",
+            f"Inspect their errors: consumer waiting {ledger.consumer}{schema}.",
+        )
     else:
         yield ok("waiting-events", what)
     if counts["dead"]:
         yield warning(
-            "dead-letters", f"{counts['dead']:,} deliveries are put aside as dead letters ({told['dead']})",
-            f"What is there was not applied. Look into it: consumer dead list {ledger.consumer}{schema}.",
-        )  # fmt: skip
+            "dead-letters",
+            f"{counts['dead']:,} deliveries are dead-lettered ({by_reason['dead']})",
+            f"These events were not applied. Inspect them: consumer dead list {ledger.consumer}{schema}.",
+        )
     else:
         yield ok("dead-letters", "no dead letters")
 
 
-def _paused(ledger: Ledger, settings: ConsumerSettings, lately: int) -> Finding:
+def _paused(ledger: Ledger, settings: ConsumerSettings, recent: int) -> Finding:
     """Check whether the consumer is paused, using the same condition as the worker."""
     limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
-    if 0 < limit <= lately:
+    if 0 < limit <= recent:
         schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
         return warning(
-            "paused", f"the consumer is paused: {limit:,} dead letters within {seconds:g} s "
-            "(CONSUMER_DEAD_LETTER_LIMIT), so nothing is tried",
-            f"Find what they have in common: consumer dead list {ledger.consumer}{schema}. Mend it, and requeue or "
-            "discard them; or it goes on when they are older.",
-        )  # fmt: skip
-    return ok("paused", "not so many dead letters of late that the consumer pauses")
+            "paused",
+            f"the consumer is paused: {limit:,} dead letters within {seconds:g} s "
+            "(CONSUMER_DEAD_LETTER_LIMIT), so no events are processed",
+            f"Find their common cause: consumer dead list {ledger.consumer}{schema}. Fix it, then requeue or "
+            "discard them. Otherwise the consumer resumes when they are older than the window.",
+        )
+    return ok("paused", "the dead letter limit has not paused the consumer")
 
 
-def _keeps(keeper: RetentionHolder, schema: str) -> Finding:
-    what = f"the ledger remembers what was processed in the last {format_duration(keeper.seconds)}"
-    if keeper.seconds < keeper.retention_seconds + 1:
+def _retention_holder(holder: RetentionHolder, schema: str) -> Finding:
+    what = f"the ledger retains events processed in the last {format_duration(holder.seconds)}"
+    if holder.seconds < holder.retention_seconds + 1:
         return ok("ledger-keeps", what)
     what += (
-        f", longer than for the {format_duration(keeper.retention_seconds)} that consumer {keeper.consumer} is set to: the outbox of "
-        f"topic {keeper.topic} still has older events and may publish them again"
+        f", longer than the {format_duration(holder.retention_seconds)} configured for consumer {holder.consumer}: "
+        f"the outbox of topic {holder.topic} still has older events and may republish them"
     )
-    if keeper.unseen_seconds >= MARGIN_SECONDS:
+    if holder.unseen_seconds >= MARGIN_SECONDS:
         return warning(
-            "ledger-keeps", f"{what}, or did when the consumer was last seen, {format_duration(keeper.unseen_seconds)} ago",
-            f"Start it. If it is gone for good: outbox drop-group {keeper.consumer}, then consumer forget {keeper.consumer}"
-            f"{'' if schema == 'public' else f' --schema {schema}'}. If only the topic is read no longer, this ends by itself.",
-        )  # fmt: skip
-    return ok("ledger-keeps", f"{what} (a group lags, see outbox doctor; or a partition is not full yet)")
+            "ledger-keeps",
+            f"{what}, as of the consumer's last activity {format_duration(holder.unseen_seconds)} ago",
+            f"Start the consumer. If it is decommissioned, run outbox drop-group {holder.consumer}, "
+            f"then consumer forget {holder.consumer}"
+            f"{'' if schema == 'public' else f' --schema {schema}'}. "
+            "If it only unsubscribed from the topic, the requirement expires automatically.",
+        )
+    return ok("ledger-keeps", f"{what} (a group is lagging or a partition is not full yet; see outbox doctor)")
 
 
-def _streams(there: Router, consumer: Consumer, streams: Sequence[str]) -> Iterator[Finding]:
-    fine = 0
+def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iterator[Finding]:
+    present = 0
     for stream in streams:
         try:
-            found = there.has_group(consumer.name, stream)
+            found = router.has_group(consumer.name, stream)
         except StreamUnusable as failure:
             yield stream_unusable(stream, failure)
             continue
         if found:
-            fine += 1
+            present += 1
         else:
             yield warning(
-                "group-missing", f"group {consumer.name} of stream {stream} is not in Redis",
-                "Start the consumer, which makes it; the relay publishes again what was lost.",
-            )  # fmt: skip
-    if fine == len(streams):
-        yield ok("groups", f"the group is there in all {fine} streams")
+                "group-missing",
+                f"group {consumer.name} of stream {stream} is not in Redis",
+                "Start the consumer, which creates the group. The relay republishes any lost events.",
+            )
+    if present == len(streams):
+        yield ok("groups", f"the group exists in all {present} streams")
 
 
-def _relay(there: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
+def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
     """Check the lane count and retention that the relay stored in the stream metadata."""
     for topic in consumer.topics:
-        ours = settings.lanes.get(topic, 1)
+        lanes = settings.lanes.get(topic, 1)
         others = [] if consumer.has_queues else [topic, f"{topic}:0"]  # every lane count uses one of these
-        looked_at = dict.fromkeys([*streams_of(topic, ours), *others])
-        found = [(stream, there.info(stream)) for stream in looked_at]
-        theirs = next((i for stream, i in found if i.lanes is not None and stream in streams_of(topic, i.lanes)), None)
-        if theirs is None:
+        candidates = dict.fromkeys([*streams_of(topic, lanes), *others])
+        found = [(stream, router.info(stream)) for stream in candidates]
+        published = next(
+            (i for stream, i in found if i.lanes is not None and stream in streams_of(topic, i.lanes)), None
+        )
+        if published is None:
             yield warning(
-                "relay-missing", f"no relay has published topic {topic} here",
-                "See that a relay runs with the same REDIS_URL and OUTBOX_KEY_PREFIX, and that events of the topic are "
-                "recorded.",
-            )  # fmt: skip
+                "relay-missing",
+                f"no relay has published topic {topic} to this Redis",
+                "Check that a relay runs with the same REDIS_URL and OUTBOX_KEY_PREFIX, and that events of the topic "
+                "are recorded.",
+            )
             continue
-        if theirs.lanes != ours:
+        if published.lanes != lanes:
             yield error(
-                "lanes", f"the relay spreads topic {topic} over {theirs.lanes} lanes, OUTBOX_LANES says {ours}",
-                "Set OUTBOX_LANES alike for relay and consumers.",
-            )  # fmt: skip
+                "lanes",
+                f"the relay spreads topic {topic} over {published.lanes} lanes, but OUTBOX_LANES specifies {lanes}",
+                "Set OUTBOX_LANES to the same value for the relay and consumers.",
+            )
         else:
             yield ok("lanes", f"OUTBOX_LANES agrees with the relay about topic {topic}")
-        if theirs.remember_seconds is not None:
-            yield _retention(topic, theirs, settings.ledger_retention_days)
+        if published.remember_seconds is not None:
+            yield _retention(topic, published, settings.ledger_retention_days)
 
 
-def _retention(topic: str, theirs: StreamInfo, days: int) -> Finding:
+def _retention(topic: str, published: StreamInfo, days: int) -> Finding:
     """Check that ledger retention covers the period in which an event can be redelivered."""
-    needed = theirs.remember_seconds or 0
-    stays = "a time not known yet" if theirs.stays_seconds is None else format_duration(theirs.stays_seconds)
+    needed = published.remember_seconds or 0
+    stream_retention = (
+        "an unknown time" if published.stays_seconds is None else format_duration(published.stays_seconds)
+    )
     what = (
-        f"the outbox keeps events of topic {topic} for {format_duration(theirs.keep_seconds or 0)} (OUTBOX_RETENTION_SECONDS), they stay "
-        f"in the stream for {stays} (OUTBOX_STREAM_KEEP_SECONDS), the ledger remembers for {days} days "
-        "(CONSUMER_LEDGER_RETENTION_DAYS)"
+        f"the outbox retains events of topic {topic} for {format_duration(published.keep_seconds or 0)} "
+        f"(OUTBOX_RETENTION_SECONDS), the stream for {stream_retention} (OUTBOX_STREAM_KEEP_SECONDS), "
+        f"and the ledger for {days} days (CONSUMER_LEDGER_RETENTION_DAYS)"
     )
     if days * 86_400 < needed:
         return error(
-            "retention", f"{what}: an event that comes again could be applied again, and the consumer does not start",
-            f"Let the ledger remember for {math.ceil(needed / 86_400)} days at least, or the other two for less.",
-        )  # fmt: skip
+            "retention",
+            f"{what}: a redelivered event could be applied twice, so the consumer will not start",
+            f"Raise ledger retention to at least {math.ceil(needed / 86_400)} days, or lower the other two settings.",
+        )
     return ok("retention", what)

@@ -37,7 +37,7 @@ OPEN, FINISHED = ("running", "ready", "delayed", "waiting", "failed"), ("complet
 #: Jobs per Redis request.
 _PAGE = 100
 #: Maximum wait for a worker that is running the job.
-_PATIENCE_SECONDS = 2.0
+_LOCK_TIMEOUT_SECONDS = 2.0
 
 
 class Queues(Transport, Protocol):
@@ -77,7 +77,7 @@ def cancel(
     try:
         with connection.transaction():
             connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            operations.actions.set_lock_timeout(connection, _PATIENCE_SECONDS)
+            operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
             before, done = operations.actions.cancel(connection, job_id)
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
         return Cancelled("running")
@@ -91,13 +91,13 @@ def cancel(
         else:
             before = transport.cancel(queue, job_id)
     except TransportError as error:
-        _log.warning("job %s is cancelled, and Redis does not know it yet: %s", job_id, error)
+        _log.warning("job %s is cancelled and will not run, but could not be removed from Redis: %s", job_id, error)
     return Cancelled("cancelled", before)
 
 
 @dataclass(frozen=True, slots=True)
 class JobDetails:
-    """A job's state in Redis and PostgreSQL. Falsy if `JobAdmin.all_known` found nothing for the ID.
+    """A job's state in Redis and PostgreSQL. Falsy if `JobAdmin.find_jobs` found nothing for the ID.
 
     Attributes:
         queue: Its queue, according to Redis or the consumer tables.
@@ -123,20 +123,20 @@ class JobAdmin:
     Attributes:
         owners: Consumer names per queue, from Redis and the consumer tables. Normally one; retired consumers may also
             appear.
-        away: The error from a failed Redis request. Once set, lookups by ID skip Redis.
+        redis_error: The error from a failed Redis request. Once set, lookups by ID skip Redis.
     """
 
     def __init__(self, connection: Connection, schema: str, lists: ListTransport) -> None:
         self.connection, self.schema, self.lists = connection, schema, lists
         self.owners: dict[str, set[str]] = {}
-        self.away: TransportError | None = None
+        self.redis_error: TransportError | None = None
         for consumer, topic in registered_queues(connection, schema):
             self.owners.setdefault(queue_of(topic), set()).add(consumer)
         try:
             for state in lists.queues():
                 self.owners.setdefault(state.queue, set()).update([state.group] if state.group else [])
         except TransportError as error:
-            self.away = error
+            self.redis_error = error
 
     def queues_of(self, consumer: str) -> list[str]:
         return sorted(queue for queue, consumers in self.owners.items() if consumer in consumers)
@@ -145,15 +145,17 @@ class JobAdmin:
         self._check("queue", name, self.owners)
 
     def check_consumer(self, name: str) -> None:
-        hint = ", this is MODULE:NAME, the name in Consumer(…) is wanted" if ":" in name else ""
-        self._check("consumer of queues", name, set().union(*self.owners.values()), hint)
+        hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
+        self._check("queue consumer", name, set().union(*self.owners.values()), hint)
 
-    def _check(self, what: str, name: str, known: Iterable[str], hint: str = "") -> None:
+    def _check(self, kind: str, name: str, known: Iterable[str], hint: str = "") -> None:
         if name in (names := sorted(known)):
             return
-        if self.away:
-            raise SettingsError(f"PostgreSQL knows no {what} {name!r}, and Redis does not answer: {self.away}")
-        raise SettingsError(f"there is no {what} {name!r}{hint}{_near(queue_of(name), names)}; see: outbox queues")
+        if self.redis_error:
+            raise SettingsError(
+                f"{kind} {name!r} was not found in PostgreSQL, and Redis is unavailable: {self.redis_error}"
+            )
+        raise SettingsError(f"there is no {kind} {name!r}{hint}{_suggest(queue_of(name), names)}; see: outbox queues")
 
     def jobs(self, queue: str, status: str) -> Iterator[JobState | tuple[str, str, FailedMessage]]:
         """Yield the jobs with a status. Jobs from PostgreSQL are (status, consumer, row) tuples.
@@ -165,16 +167,16 @@ class JobAdmin:
             for consumer in sorted(self.owners[queue]):
                 operations, selection = Operations(consumer, self.schema), Selection(topic=QUEUE_PREFIX + queue)
                 with self.connection.transaction():
-                    look = operations.waiting if status == "waiting" else operations.letters
-                    yield from ((status, consumer, one) for one in look(self.connection, selection))
+                    query = operations.waiting if status == "waiting" else operations.dead_letters
+                    yield from ((status, consumer, job) for job in query(self.connection, selection))
             return
         seen, after = set[uuid.UUID](), 0
         while page := self.lists.jobs(queue, status, _PAGE, after):
-            yield from (one for one in page if one.id not in seen)  # concurrent inserts shift the pages
-            seen.update(one.id for one in page)
+            yield from (job for job in page if job.id not in seen)  # concurrent inserts shift the pages
+            seen.update(job.id for job in page)
             after += _PAGE
 
-    def all_known(
+    def find_jobs(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
     ) -> list[JobDetails]:
         """Look up each distinct job ID.
@@ -187,18 +189,21 @@ class JobAdmin:
             try:
                 job_id = uuid.UUID(text)
             except ValueError:
+                raise SettingsError(f"ID: {text!r} is not a complete UUID{self._suggest_ids(text, queues)}") from None
+            found.append(job := self._find(job_id, consumers, queues))
+            if not job and not unseen:
+                if self.redis_error:
+                    raise SettingsError(
+                        f"job {job_id} was not found in PostgreSQL, and Redis is unavailable: {self.redis_error}"
+                    )
                 raise SettingsError(
-                    f"ID: {text!r} is no id of a job, a whole UUID{self._near_ids(text, queues)}"
-                ) from None
-            found.append(one := self._find(job_id, consumers, queues))
-            if not one and not unseen:
-                if self.away:
-                    raise SettingsError(f"PostgreSQL knows no job {job_id}, and Redis does not answer: {self.away}")
-                raise SettingsError(
-                    f"there is no job {job_id} in {', '.join(queues)}{self._near_ids(str(job_id), queues)}: it is on its way, or "
-                    "ended long ago, or there never was such a one"
+                    f"there is no job {job_id} in {', '.join(queues)}{self._suggest_ids(str(job_id), queues)}: "
+                    "it is not published yet, is no longer retained, or never existed"
                 )
-        return list({one.id: one for one in found}.values())
+        return list({job.id: job for job in found}.values())
+
+    all_known = find_jobs  # TRANSITION: use find_jobs
+    away = property(lambda self: self.redis_error)  # TRANSITION: use redis_error
 
     def _find(self, job_id: uuid.UUID, consumers: Sequence[str], queues: Sequence[str]) -> JobDetails:
         state = next(filter(None, (self._in_redis(queue, job_id) for queue in queues)), None)
@@ -212,33 +217,36 @@ class JobAdmin:
                 self.connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
                 for outcome in operations.actions.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome
-                for look, into in ((operations.waiting_with_fields, waiting), (operations.letters_whole, dead)):
-                    for one, parts in look(self.connection, selection):
-                        if one.topic in topics:
-                            into.append((consumer, one, parts))
-        topic = next((one.topic for _, one, _ in waiting + dead), None)
+                for query, into in (
+                    (operations.waiting_with_fields, waiting),
+                    (operations.dead_letters_with_fields, dead),
+                ):
+                    for job, parts in query(self.connection, selection):
+                        if job.topic in topics:
+                            into.append((consumer, job, parts))
+        topic = next((job.topic for _, job, _ in waiting + dead), None)
         return JobDetails(job_id, state.queue if state else topic and queue_of(topic), state, outcomes, waiting, dead)
 
     def _in_redis(self, queue: str, job_id: uuid.UUID) -> JobState | None:
-        if self.away is None:
+        if self.redis_error is None:
             try:
                 return self.lists.job(queue, job_id)
             except TransportError as error:
-                self.away = error
+                self.redis_error = error
         return None
 
-    def _near_ids(self, text: str, queues: Sequence[str]) -> str:
+    def _suggest_ids(self, text: str, queues: Sequence[str]) -> str:
         """Suggest similar IDs from the first 100 jobs of each status."""
         ids: list[str] = []
-        for queue in queues if self.away is None else ():
+        for queue in queues if self.redis_error is None else ():
             for status in OPEN + FINISHED:
-                for one in islice(self.jobs(queue, status), _PAGE):
-                    ids.append(str(one.id if isinstance(one, JobState) else one[2].event_id))
-        return _near(text, ids)
+                for job in islice(self.jobs(queue, status), _PAGE):
+                    ids.append(str(job.id if isinstance(job, JobState) else job[2].event_id))
+        return _suggest(text, ids)
 
 
 @contextmanager
-def opened(settings: Settings, schema: str) -> Iterator[JobAdmin]:
+def open_job_admin(settings: Settings, schema: str) -> Iterator[JobAdmin]:
     """Yield a `JobAdmin` with its own connections, and close them on exit.
 
     Args:
@@ -246,7 +254,7 @@ def opened(settings: Settings, schema: str) -> Iterator[JobAdmin]:
 
     Raises:
         SchemaError: The tables are missing or at another revision.
-        psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `JobAdmin.away` instead.
+        psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `JobAdmin.redis_error`.
     """
     lists = ListTransport.from_url(
         settings.redis_url.get_secret_value(),
@@ -254,31 +262,37 @@ def opened(settings: Settings, schema: str) -> Iterator[JobAdmin]:
         timeout_seconds=settings.redis_timeout_seconds,
     )
     try:
-        address = settings.database_url.get_secret_value()
-        with schemas.connect(address, "consumer jobs", autocommit=True) as connection:
+        url = settings.database_url.get_secret_value()
+        with schemas.connect(url, "consumer jobs", autocommit=True) as connection:
             schemas.check_revision(connection, "consumer", schema)
             yield JobAdmin(connection, schema, lists)
     finally:
         lists.close()
 
 
-def _near(name: str, names: Sequence[str]) -> str:
-    near = get_close_matches(name, names, 3, cutoff=0.6)
-    return f" (near it: {', '.join(near)})" if near else ""
+def _suggest(name: str, names: Sequence[str]) -> str:
+    similar = get_close_matches(name, names, 3, cutoff=0.6)
+    return f" (similar: {', '.join(similar)})" if similar else ""
 
 
-def status_of(one: JobDetails) -> str:
+def status_of(job: JobDetails) -> str:
     """Return a job's status. PostgreSQL takes precedence over Redis."""
-    if one.waiting or one.dead:
-        return "waiting" if one.waiting else "failed"
-    ended = next(
-        (JOB_STATUS.get(outcome, "completed") for outcome in one.outcomes.values() if outcome != "waiting"), None
+    if job.waiting or job.dead:
+        return "waiting" if job.waiting else "failed"
+    final = next(
+        (JOB_STATUS.get(outcome, "completed") for outcome in job.outcomes.values() if outcome != "waiting"), None
     )
-    return ended or (one.state.status if one.state else "unknown")
+    return final or (job.state.status if job.state else "unknown")
 
 
-def foreseen(one: JobDetails, consumer: str) -> Cancelled:
-    outcome = one.outcomes.get(consumer)
+def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:
+    """Return the result that `cancel` would have, assuming that no worker has started the job."""
+    outcome = job.outcomes.get(consumer)
     if outcome not in (None, "waiting"):
         return Cancelled(JOB_STATUS.get(outcome, "completed"))
-    return Cancelled("cancelled", outcome or (one.state.status if one.state else None))
+    return Cancelled("cancelled", outcome or (job.state.status if job.state else None))
+
+
+foreseen = predict_cancellation  # TRANSITION: use predict_cancellation
+opened = open_job_admin  # TRANSITION: use open_job_admin
+# TRANSITION: tests patch _LOCK_TIMEOUT_SECONDS (was _PATIENCE_SECONDS)

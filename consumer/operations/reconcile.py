@@ -20,11 +20,11 @@ from consumer.ledger import Connection, Ledger
 from outbox.store import Recorded, Store
 
 #: IDs per outbox lookup.
-_LOOKED_FOR = 100_000
+_LOOKUP_BATCH = 100_000
 #: Allowed clock skew between the databases.
-_CLOCKS = timedelta(hours=1)
+_CLOCK_SKEW = timedelta(hours=1)
 _IN_MEMORY_BYTES = 1 << 20
-_READ = 5000  # ids at a time
+_READ_BATCH = 5000  # ids at a time
 
 
 class Found:
@@ -59,9 +59,9 @@ class Found:
         return ((uuid.UUID(bytes=event_id), number) for event_id, number in self._entries())
 
     def _entries(self) -> Iterator[tuple[bytes, int]]:
-        for start in range(0, self._number, _READ):
+        for start in range(0, self._number, _READ_BATCH):
             self._file.seek(start * self._ENTRY.size)
-            yield from self._ENTRY.iter_unpack(self._file.read(_READ * self._ENTRY.size))
+            yield from self._ENTRY.iter_unpack(self._file.read(_READ_BATCH * self._ENTRY.size))
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ def reconcile(
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.recorded(outbox, consumer.topics, since)
-    processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCKS)
+    processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCK_SKEW)
     for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
         if not isinstance(event, Recorded):
             assert at is not None
@@ -123,14 +123,14 @@ def reconcile(
     # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
     # Cleanup runs concurrently, so the retention bound is read after the lookup.
     rest = unknown.numbered()
-    while some := list(islice(rest, _LOOKED_FOR)):
-        known = store.known(outbox, [event_id for event_id, _ in some])
-        since_when = store.kept_since(outbox)
-        kept = _milliseconds(since_when) if since_when else 0
-        for event_id, recorded_by in some:
+    while batch := list(islice(rest, _LOOKUP_BATCH)):
+        known = store.known(outbox, [event_id for event_id, _ in batch])
+        retained_since = store.kept_since(outbox)
+        retained_ms = _milliseconds(retained_since) if retained_since else 0
+        for event_id, recorded_by in batch:
             if event_id in known:
                 continue
-            if recorded_by <= kept:
+            if recorded_by <= retained_ms:
                 report.older += 1
             else:
                 report.extra.add(event_id)

@@ -19,55 +19,61 @@ from outbox.text.formatting import plain
 from outbox.transport.base import JobState, queue_of
 
 #: The explanation and remedy for each skip reason.
-STAY = {
-    Kept.CUT: "only the beginning of them was kept",
-    Kept.DONE: "their events were applied after all, or newer ones were: discard them",
-    Kept.WAITING: "their events wait for another try already",
-    Kept.BUSY: "other transactions hold their ledger rows: run it again",
-    Kept.GONE: "somebody else has requeued, discarded or deleted them, or is at it",
+SKIP_EXPLANATIONS = {
+    Kept.CUT: "they were stored truncated and cannot be requeued",
+    Kept.DONE: "their events, or newer versions, have since been applied; discard them",
+    Kept.WAITING: "their events are already scheduled for retry",
+    Kept.BUSY: "other transactions have locked their ledger rows; try again",
+    Kept.GONE: "another transaction has locked, requeued or deleted them",
 }
 
 
 # --- dead letters and waiting events ----------------------------------------------------------------------------------
 
 
-def instant_shown(instant: datetime) -> str:
+def format_time(instant: datetime) -> str:
     """Format a time in UTC, to the second."""
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-def letter_line(one: FailedMessage) -> str:
-    """A dead letter or waiting event in one line."""
-    words = [
-        f"{one.number:>6}", plain(one.reason), f"{plain(one.topic)} {plain(one.type)}", f"key {plain(one.key)}",
-        f"version {'-' if one.version is None else one.version}", str(one.event_id or "-"), f"{one.attempts} attempts",
-        plain(one.error_class), f"{instant_shown(one.first_failed_at)} to {instant_shown(one.last_failed_at)}",
-    ]  # fmt: skip
-    if one.cut:
-        words.append("cut")
-    if one.next_attempt_at is not None:
-        words.append(f"next {instant_shown(one.next_attempt_at)}")
-    if one.give_up_at is not None:
-        words.append(f"until {instant_shown(one.give_up_at)}")
-    return "  ".join(words)
+def failure_line(item: FailedMessage) -> str:
+    """Format a dead letter or waiting event as one line."""
+    columns = [
+        f"{item.number:>6}",
+        plain(item.reason),
+        f"{plain(item.topic)} {plain(item.type)}",
+        f"key {plain(item.key)}",
+        f"version {'-' if item.version is None else item.version}",
+        str(item.event_id or "-"),
+        f"{item.attempts} attempts",
+        plain(item.error_class),
+        f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
+    ]
+    if item.cut:
+        columns.append("truncated")
+    if item.next_attempt_at is not None:
+        columns.append(f"next {format_time(item.next_attempt_at)}")
+    if item.give_up_at is not None:
+        columns.append(f"until {format_time(item.give_up_at)}")
+    return "  ".join(columns)
 
 
-def record(one: FailedMessage) -> dict[str, Any]:
-    """A dead letter or waiting event for JSON."""
+def failure_record(item: FailedMessage) -> dict[str, Any]:
+    """Return a dead letter or waiting event for JSON."""
     found = {
         name: value.astimezone(UTC).isoformat()
         if isinstance(value, datetime)
         else str(value)
         if name == "event_id" and value
         else value
-        for name, value in asdict(one).items()
+        for name, value in asdict(item).items()
     }
-    for name in ("cut",) if one.next_attempt_at else ("next_attempt_at", "give_up_at"):
+    for name in ("cut",) if item.next_attempt_at else ("next_attempt_at", "give_up_at"):
         del found[name]
     return found
 
 
-def pairs_of(parts: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+def field_pairs(parts: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Pair up alternating field names and values."""
     return zip(parts[::2], parts[1::2], strict=False)  # truncated or edited rows may lack the last value
 
@@ -79,7 +85,7 @@ def _text(value: bytes) -> str | None:
         return None
 
 
-def fields_shown(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[dict[str, Any]]:
+def field_records(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[dict[str, Any]]:
     """Return field names and sizes for JSON, with values if `payload` is set."""
     fields = []
     for name, value in pairs:
@@ -94,19 +100,20 @@ def fields_shown(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[di
     return fields
 
 
-def letter_told(name: str, letter: FailedMessage, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
+def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
     """Yield the lines of a dead letter's detail view."""
     yield f"dead letter {letter.number} of consumer {name}"
-    yield f"  event     {letter.event_id or 'could not be read as one'}"
-    yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {'-' if letter.version is None else letter.version}"
+    yield f"  event     {letter.event_id or 'undecodable'}"
+    version = "-" if letter.version is None else letter.version
+    yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
     yield f"  reason    {plain(letter.reason)}, {letter.attempts} attempts"
     yield f"  error     {plain(letter.error)}"
     yield f"  class     {plain(letter.error_class)}"
-    yield f"  failed    first {instant_shown(letter.first_failed_at)}, put aside {instant_shown(letter.last_failed_at)}"
+    yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
     if letter.cut:
-        yield "  cut       only the beginning of its fields was kept: it cannot be requeued"
-    yield from field_lines(pairs_of(parts), payload)
+        yield "  truncated its fields are incomplete, so it cannot be requeued"
+    yield from field_lines(field_pairs(parts), payload)
 
 
 def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterator[str]:
@@ -122,17 +129,17 @@ def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterato
 # --- jobs -------------------------------------------------------------------------------------------------------------
 
 
-def ended(end: Cancelled, one: JobDetails, consumer: str, dry_run: bool) -> str:
+def describe_cancellation(result: Cancelled, item: JobDetails, consumer: str, dry_run: bool) -> str:
     """Describe the actual or predicted result of a cancellation, for printing after the job ID."""
-    if end.status == "running":
-        return "is being run just now, and could not be cancelled: see what becomes of it"
-    if end.status == "failed":
-        return f"has failed before, and is a dead letter: consumer dead discard {consumer} --id {one.id}"
-    if end.status == "completed" or one.outcomes.get(consumer) == "cancelled":
-        return f"is {end.status} already"
-    before = f", {'is' if dry_run else 'was'} {end.before}" if end.before else ", Redis has not said what it was"
-    if end.before == "running":
-        before += " (claimed, and not begun)" if not dry_run else ": if its handler has not begun by then"
+    if result.status == "running":
+        return "is running and could not be cancelled; check its status later"
+    if result.status == "failed":
+        return f"is already a dead letter; to delete it, run: consumer dead discard {consumer} --id {item.id}"
+    if result.status == "completed" or item.outcomes.get(consumer) == "cancelled":
+        return f"is already {result.status}"
+    before = f", {'is' if dry_run else 'was'} {result.before}" if result.before else ", previous status unknown"
+    if result.before == "running":
+        before += " (claimed but not started)" if not dry_run else " (unless its handler has started by then)"
     return ("would be cancelled" if dry_run else "cancelled") + before
 
 
@@ -141,37 +148,49 @@ def _wire(state: JobState, name: str) -> str | None:
     return None if value is None else value.decode(errors="backslashreplace")
 
 
-def _instant(instant: datetime | None) -> str:
-    return "-" if instant is None else instant_shown(instant)
+def _optional_time(instant: datetime | None) -> str:
+    return "-" if instant is None else format_time(instant)
 
 
-def _words(state: JobState) -> Iterator[str]:
+def _state_phrases(state: JobState) -> Iterator[str]:
     """Yield phrases that describe a job's state in Redis."""
-    yield f"since {_instant(state.since)}"
+    yield f"since {_optional_time(state.since)}"
     yield f"priority {state.priority}"
     if state.count:
-        yield (f"begun {state.count} times" if state.count > 1 else "begun once") + " since it was last queued"
+        yield (f"started {state.count} times" if state.count > 1 else "started once") + " since it was last queued"
     if state.status == "delayed":
-        yield f"due {_instant(state.due_at)}"
+        yield f"due {_optional_time(state.due_at)}"
     if state.status == "running":
-        claimed = f"claimed until {_instant(state.deadline)}" if state.deadline else "without a claim"
+        claimed = f"claimed until {_optional_time(state.deadline)}" if state.deadline else "without a claim"
         yield f"by {plain(state.by)}, {claimed}"
     if state.error is not None:
         yield plain(state.error)
 
 
-def job_line(one: JobState | tuple[str, str, FailedMessage]) -> str:
+def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
     """Format an item from `JobAdmin.jobs` as one line."""
-    if isinstance(one, JobState):
-        words = [str(one.id), plain(_wire(one, "type")), f"key {plain(_wire(one, 'subject'))}", *_words(one)]
-        return f"{one.status:9}  {'  '.join(words)}"
-    status, _, aside = one
-    words = [
-        str(aside.event_id or "-"), plain(aside.type), f"key {plain(aside.key)}", f"since {_instant(aside.last_failed_at)}",
-        plain(aside.reason), f"{aside.attempts} attempts", plain(aside.error_class),
-        f"letter {aside.number}" if status == "failed" else f"next try {_instant(aside.next_attempt_at)}",
-    ]  # fmt: skip
-    return f"{status:9}  {'  '.join(words)}"
+    if isinstance(item, JobState):
+        columns = [
+            str(item.id),
+            plain(_wire(item, "type")),
+            f"key {plain(_wire(item, 'subject'))}",
+            *_state_phrases(item),
+        ]
+        return f"{item.status:9}  {'  '.join(columns)}"
+    status, _, failure = item
+    columns = [
+        str(failure.event_id or "-"),
+        plain(failure.type),
+        f"key {plain(failure.key)}",
+        f"since {_optional_time(failure.last_failed_at)}",
+        plain(failure.reason),
+        f"{failure.attempts} attempts",
+        plain(failure.error_class),
+        f"dead letter {failure.number}"
+        if status == "failed"
+        else f"next attempt {_optional_time(failure.next_attempt_at)}",
+    ]
+    return f"{status:9}  {'  '.join(columns)}"
 
 
 def _redis(state: JobState) -> dict[str, Any]:
@@ -181,71 +200,99 @@ def _redis(state: JobState) -> dict[str, Any]:
         for name in ("since", "added_at", "due_at", "deadline")
     }
     return {
-        "queue": state.queue, "id": str(state.id), "status": state.status, "type": _wire(state, "type"),
-        "key": _wire(state, "subject"), "priority": state.priority, "count": state.count, "by": state.by, "error": state.error, **instants,
-    }  # fmt: skip
+        "queue": state.queue,
+        "id": str(state.id),
+        "status": state.status,
+        "type": _wire(state, "type"),
+        "key": _wire(state, "subject"),
+        "priority": state.priority,
+        "count": state.count,
+        "by": state.by,
+        "error": state.error,
+        **instants,
+    }
 
 
-def summary(one: JobState | tuple[str, str, FailedMessage]) -> dict[str, Any]:
+def job_summary(item: JobState | tuple[str, str, FailedMessage]) -> dict[str, Any]:
     """Return an item from `JobAdmin.jobs` for JSON, without fields or result."""
-    if isinstance(one, JobState):
-        return _redis(one)
-    status, consumer, aside = one
+    if isinstance(item, JobState):
+        return _redis(item)
+    status, consumer, failure = item
     return {
-        "queue": queue_of(aside.topic), "id": aside.event_id and str(aside.event_id), "status": status, "consumer": consumer,
-        **record(aside),
-    }  # fmt: skip
+        "queue": queue_of(failure.topic),
+        "id": failure.event_id and str(failure.event_id),
+        "status": status,
+        "consumer": consumer,
+        **failure_record(failure),
+    }
 
 
-def _pairs(one: JobDetails) -> list[tuple[bytes, bytes]]:
+def _pairs(item: JobDetails) -> list[tuple[bytes, bytes]]:
     """Return the raw fields, preferring PostgreSQL: Redis drops the payload when a job leaves its queue."""
-    for _, _, parts in one.waiting + one.dead:
-        return list(pairs_of(parts))
-    return list(one.state.fields.items()) if one.state else []
+    for _, _, parts in item.waiting + item.dead:
+        return list(field_pairs(parts))
+    return list(item.state.fields.items()) if item.state else []
 
 
-def job_record(desk: JobAdmin, queue: str, one: JobDetails, payload: bool) -> dict[str, Any]:
+def job_record(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> dict[str, Any]:
     """Return a job's details for JSON."""
-    known = _redis(one.state) if one.state else None
-    if known is not None and one.state is not None and one.state.result is not None:
-        known["result_size"] = len(one.state.result)
+    known = _redis(item.state) if item.state else None
+    if known is not None and item.state is not None and item.state.result is not None:
+        known["result_size"] = len(item.state.result)
         if payload:
-            known["result"] = json.loads(one.state.result)
+            known["result"] = json.loads(item.state.result)
     return {
-        "queue": queue, "id": str(one.id), "status": status_of(one), "redis": known,
-        "redis_error": str(desk.away) if desk.away else None, "ledger": one.outcomes,
-        "waiting": [{"consumer": consumer, **record(aside)} for consumer, aside, _ in one.waiting],
-        "dead": [{"consumer": consumer, **record(aside)} for consumer, aside, _ in one.dead],
-        "fields": fields_shown(_pairs(one), payload),
-    }  # fmt: skip
+        "queue": queue,
+        "id": str(item.id),
+        "status": status_of(item),
+        "redis": known,
+        "redis_error": str(admin.redis_error) if admin.redis_error else None,
+        "ledger": item.outcomes,
+        "waiting": [{"consumer": consumer, **failure_record(failure)} for consumer, failure, _ in item.waiting],
+        "dead": [{"consumer": consumer, **failure_record(failure)} for consumer, failure, _ in item.dead],
+        "fields": field_records(_pairs(item), payload),
+    }
 
 
-def job_told(desk: JobAdmin, queue: str, one: JobDetails, payload: bool) -> Iterator[str]:
+def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> Iterator[str]:
     """Yield the lines of a job's detail view."""
-    state = one.state
-    yield f"job {one.id} of queue {queue}: {status_of(one)}"
-    if desk.away:
-        yield f"  Redis     does not answer: {desk.away}"
+    state = item.state
+    yield f"job {item.id} of queue {queue}: {status_of(item)}"
+    if admin.redis_error:
+        yield f"  Redis     unavailable: {admin.redis_error}"
     elif state is None:
-        yield "  Redis     does not know it (any more)"
+        yield "  Redis     not found"
     else:
-        yield f"  Redis     {plain(state.status)}, {', '.join(_words(state))}"
-        yield f"  added     {_instant(state.added_at)}" + (
-            f", to run at {_instant(state.due_at)}" if state.due_at else ""
+        yield f"  Redis     {plain(state.status)}, {', '.join(_state_phrases(state))}"
+        yield f"  added     {_optional_time(state.added_at)}" + (
+            f", to run at {_optional_time(state.due_at)}" if state.due_at else ""
         )
         if state.result is not None:
             yield f"  result    {len(state.result):,} bytes" + (f": {plain(state.result.decode())}" if payload else "")
-    for consumer in sorted(desk.owners[queue]):
-        yield f"  ledger    consumer {consumer}: {one.outcomes.get(consumer, 'has not done it')}"
-    for _, aside, _ in one.waiting:
-        next_try = "-" if aside.next_attempt_at is None else instant_shown(aside.next_attempt_at)
-        yield f"  waits     {plain(aside.reason)}, {aside.attempts} attempts, next try {next_try}"
-        yield f"  error     {plain(aside.error)}"
-    for _, aside, _ in one.dead:
-        put_aside = instant_shown(aside.last_failed_at)
-        yield f"  dead      letter {aside.number}, {plain(aside.reason)}, {aside.attempts} attempts, put aside {put_aside}"
-        yield f"  error     {plain(aside.error)}"
-    pairs = _pairs(one)
+    for consumer in sorted(admin.owners[queue]):
+        yield f"  ledger    consumer {consumer}: {item.outcomes.get(consumer, 'not processed')}"
+    for _, failure, _ in item.waiting:
+        next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
+        yield f"  waiting   {plain(failure.reason)}, {failure.attempts} attempts, next attempt {next_attempt}"
+        yield f"  error     {plain(failure.error)}"
+    for _, failure, _ in item.dead:
+        failed_at = format_time(failure.last_failed_at)
+        yield (
+            f"  dead      letter {failure.number}, {plain(failure.reason)}, {failure.attempts} attempts, "
+            f"dead-lettered {failed_at}"
+        )
+        yield f"  error     {plain(failure.error)}"
+    pairs = _pairs(item)
     yield from field_lines(pairs, payload)
-    if payload and one.state and all(name != b"data" for name, _ in pairs):
-        yield "  payload   is not kept in Redis of what has left its queue; the outbox has it until its retention ends"
+    if payload and item.state and all(name != b"data" for name, _ in pairs):
+        yield "  payload   removed from Redis when the job left its queue; it remains in the outbox until cleanup"
+
+
+STAY = SKIP_EXPLANATIONS  # TRANSITION: use SKIP_EXPLANATIONS
+fields_shown = field_records  # TRANSITION: use field_records
+letter_line = failure_line  # TRANSITION: use failure_line
+letter_told = dead_letter_lines  # TRANSITION: use dead_letter_lines
+pairs_of = field_pairs  # TRANSITION: use field_pairs
+record = failure_record  # TRANSITION: use failure_record
+ended = describe_cancellation  # TRANSITION: use describe_cancellation
+summary = job_summary  # TRANSITION: use job_summary

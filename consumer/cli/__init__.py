@@ -1,0 +1,15 @@
+"""The ``consumer`` command. Connection URLs come only from the environment, to keep passwords out of process lists.
+
+* `application`: the command groups and the entry point.
+* `setup`: ``migrate`` and ``roles``.
+* `services`: ``run``.
+* `monitoring`: ``status``, ``waiting`` and ``doctor``.
+* `recovery`: ``reconcile`` and ``forget``.
+* `dead_letters`, `jobs`: the subcommands of ``dead`` and ``jobs``.
+* `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
+"""
+
+from consumer.cli.application import app, main
+from consumer.cli.loading import load
+
+__all__ = ["app", "load", "main"]

@@ -1,0 +1,135 @@
+"""The ``status``, ``waiting`` and ``doctor`` commands."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import typer
+
+from consumer.cli.loading import load_or_report
+from consumer.cli.options import (
+    Ids,
+    Key,
+    ListLimit,
+    Name,
+    OptionalName,
+    Reason,
+    Schema,
+    Since,
+    Target,
+    Topic,
+    Type,
+    Until,
+    load_settings,
+    open_operations,
+)
+from consumer.cli.output import explain_empty, print_failures
+from consumer.ledger import Ledger, Operations
+from consumer.operations.doctor import examine
+from consumer.operations.filters import parse_selection
+from consumer.settings import ConsumerSettings
+from outbox.cli.commands import (
+    AsJson,
+    Everything,
+    Json,
+    Strict,
+    TransactionSeconds,
+    report,
+)
+from outbox.doctor import TRANSACTION_SECONDS, Limits
+from outbox.text.formatting import format_duration, plain
+
+
+def status(name: OptionalName = None, as_json: Json = False, schema: Schema = None) -> None:
+    """Summarize a consumer's waiting events and dead letters by reason. Changes nothing.
+
+    Without a name, list the consumers.
+
+    Also reports whether the dead letter limit has paused the consumer. For that, set CONSUMER_DEAD_LETTER_LIMIT and
+    CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
+
+    For lag and unread or unacknowledged events, use `outbox status`.
+
+    Example: consumer status wallet
+    """
+    if name is None:
+        _list_consumers(as_json, schema)
+        return
+    with open_operations(name, schema) as (connection, operations):
+        found = operations.totals(connection)
+        explain_empty(connection, operations, len(found))
+        without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
+        settings = ConsumerSettings(**without_redis)
+        limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
+        paused = 0 < limit <= Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
+    if as_json:
+        kinds = ("count", "oldest_seconds", "due_seconds")
+        totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
+        if paused:
+            totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
+        for label, reason, *values in found:
+            totals[label][reason] = {
+                kind: value for kind, value in zip(kinds, values, strict=True) if value is not None
+            }
+        typer.echo(json.dumps(totals, indent=2))
+        return
+    if paused:
+        typer.echo(
+            f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
+            "when they are requeued, discarded or older than that"
+        )
+    for label, reason, count, oldest, due in found:
+        verb = "first failed" if label == "waiting" else "was dead-lettered"
+        line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
+        typer.echo(line + f"{format_duration(oldest)} ago" + (f", overdue by {format_duration(due)}" if due else ""))
+    if not found:
+        typer.echo(f"consumer {name} has no waiting events or dead letters")
+
+
+def _list_consumers(as_json: bool, schema: str | None) -> None:
+    found: dict[str, dict[str, int]] = {}
+    with open_operations(None, schema) as (connection, operations):
+        for name in operations.registered_consumers(connection):
+            found[name] = {"waiting": 0, "dead": 0}
+            for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
+                found[name][label] += count
+    if as_json:
+        typer.echo(json.dumps(found, indent=2))
+        return
+    for name, totals in found.items():
+        typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead")
+    if not found:
+        typer.echo("no consumer is registered in this schema", err=True)
+
+
+def waiting(
+    name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
+    since: Since = None, until: Until = None, limit: ListLimit = None, as_json: Json = False, schema: Schema = None,
+) -> None:  # fmt: skip
+    """List events waiting for a retry, a handler or an earlier version. Changes nothing.
+
+    Example: consumer waiting wallet --type payment.received
+    """
+    with open_operations(name, schema) as (connection, operations):
+        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit)
+        print_failures(connection, operations, operations.waiting, selection, "waiting event", as_json)
+
+
+def doctor(
+    target: Target,
+    schema: Schema = None,
+    as_json: AsJson = False,
+    strict: Strict = False,
+    everything: Everything = False,
+    transaction_seconds: TransactionSeconds = TRANSACTION_SECONDS,
+) -> None:
+    """Check the servers, tables and settings, and report problems with their remedies. Changes nothing.
+
+    Exit code 0: no errors; 1: errors; 3: with --strict, warnings.
+
+    Example: as a deployment check: consumer doctor myapp.handlers:wallet --strict
+    """
+    limits = Limits(transaction_seconds=transaction_seconds)
+    findings = examine(load_or_report(target), load_settings(schema), limits)
+    report(findings, as_json=as_json, strict=strict, everything=everything)

@@ -1,0 +1,189 @@
+"""The ``reconcile`` and ``forget`` commands."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+from itertools import islice
+from typing import Annotated, Any
+
+import typer
+
+from consumer.cli.loading import load_or_report
+from consumer.cli.options import Schema, Target, load_settings
+from consumer.ledger import Ledger
+from consumer.operations.reconcile import Report
+from consumer.operations.reconcile import reconcile as compare
+from outbox import operations
+from outbox.cli import completion
+from outbox.cli.commands import (
+    Json,
+    Rate,
+    confirmed,
+    refuse_to_ask,
+    shown_steps,
+    still_at_it,
+    stop_on_signals,
+)
+from outbox.errors import SettingsError
+from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
+from outbox.postgres import schema as schemas
+from outbox.retry import Stop
+from outbox.settings import RelaySettings, address_from_environment
+from outbox.text.formatting import format_duration
+
+#: A consumer seen within this period cannot be deregistered.
+_INACTIVE_SECONDS = 3600.0
+#: Keeps date subtraction within the range of datetime.
+_MAX_DAYS = 365_000
+
+
+def reconcile(
+    target: Target,
+    days: Annotated[
+        float, typer.Option(min=0.001, max=_MAX_DAYS, help="Compare events recorded within this many days.")
+    ] = 7,
+    grace: Annotated[
+        float, typer.Option(min=0, max=_MAX_DAYS * 86_400, help="Seconds before an event counts as missing.")
+    ] = 300,
+    repair: Annotated[bool, typer.Option("--repair", help="Republish missing events to this consumer only.")] = False,
+    rate: Rate = EVENTS_PER_SECOND,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including every ID.")] = False,
+    outbox_schema: Annotated[str | None, typer.Option(help="Default: OUTBOX_SCHEMA, else public.")] = None,
+    schema: Schema = None,
+) -> None:
+    """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
+
+    If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
+
+    Exit code 0: no missing or extra events; 3: some were found, even if repaired.
+
+    Example: consumer reconcile myapp.handlers:wallet --days 1 --repair
+    """
+    consumer = load_or_report(target)
+    settings = load_settings(schema)
+    overrides: dict[str, Any] = {"schema_name": outbox_schema} if outbox_schema else {}
+    if url := address_from_environment("OUTBOX_DATABASE_URL"):
+        overrides["database_url"] = url
+    relay_settings = RelaySettings(**overrides)
+    with operations.opened(relay_settings) as (store, outbox, transport):
+        with (
+            outbox.transaction(),
+            schemas.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,
+            still_at_it("comparing"),
+        ):
+            schemas.check_revision(ledger, "consumer", settings.schema_name)
+            now = store.now(outbox)
+            report = compare(
+                consumer,
+                outbox,
+                ledger,
+                since=now - timedelta(days=days),
+                now=now,
+                grace=timedelta(seconds=grace),
+                outbox_schema=relay_settings.schema_name,
+                ledger_schema=settings.schema_name,
+            )
+        sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer.name)))
+        sys.stdout.flush()
+        if repair and report.missing:
+            stopping = Stop()
+            stop_on_signals(stopping.set)
+            steps = replay_positions(
+                store,
+                outbox,
+                transport,
+                relay_settings,
+                report.missing.positions,
+                consumer=consumer.name,
+                events_per_second=rate,
+                stopping=stopping,
+            )
+            done, published = False, 0
+            try:
+                for step in shown_steps(steps, "repair", len(report.missing), lambda step: step.events):
+                    published = step.events
+                done = not stopping.is_set()
+            finally:
+                typer.echo(
+                    f"{published:,} republished to {consumer.name} only"
+                    + ("" if done else "; run the command again to finish"),
+                    err=True,
+                )
+    if report.missing or report.extra:
+        raise typer.Exit(3)
+
+
+def _lines(report: Report, name: str) -> Iterator[str]:
+    yield f"{report.compared:,} events compared, {report.dead:,} of them dead-lettered"
+    if report.waiting:
+        yield f"{report.waiting:,} of them are waiting for a retry; see: consumer waiting {name}"
+    for label, found in (
+        ("missing: not in the ledger", report.missing),
+        ("late: not in the ledger yet", report.late),
+        ("extra: not recorded in this outbox", report.extra),
+    ):
+        yield f"{len(found):,} {label}" + (":" if found else "")
+        yield from (f"  {event_id}" for event_id in islice(found, 20))
+        if len(found) > 20:
+            yield f"  and {len(found) - 20:,} more"
+    if report.older:
+        yield f"{report.older:,} processed events predate the oldest event in the outbox and were not compared"
+
+
+def _json(report: Report) -> Iterator[str]:
+    """Stream the report as a JSON object with one ID per line, because the IDs may not fit in memory."""
+    kinds = {"missing": report.missing, "late": report.late, "extra": report.extra}
+    counts = {"compared": report.compared, "dead": report.dead, "waiting": report.waiting, "older": report.older} | {
+        f"{kind}_count": len(kinds[kind]) for kind in kinds
+    }
+    yield "{"
+    yield from (f'  "{name}": {number},' for name, number in counts.items())
+    for number, (kind, found) in enumerate(kinds.items(), 1):
+        yield f'  "{kind}": ['
+        yield from (f'    "{event_id}"{"," * (n < len(found))}' for n, event_id in enumerate(found, 1))
+        yield "  ]" + "," * (number < len(kinds))
+    yield "}"
+
+
+def forget(
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="The consumer's name, as shown by `consumer doctor`.",
+            autocompletion=completion.consumers,
+        ),
+    ],
+    schema: Schema = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Deregister a decommissioned consumer so that it no longer blocks ledger cleanup.
+
+    See ledger-keeps in `consumer doctor`. Its dead letters and waiting events remain, as do rows that other consumers
+    need. Run `outbox drop-group` first, so that it does not block outbox cleanup either.
+
+    Example: consumer forget reports
+    """
+    refuse_to_ask(as_json and not yes)
+    if not (yes or confirmed(f"Deregister consumer {name} and allow cleanup of the ledger rows that only it needs?")):
+        raise typer.Abort
+    settings = load_settings(schema)
+    url = settings.database_url.get_secret_value()
+    with schemas.connect(url, "consumer forget", autocommit=True) as connection:
+        schemas.check_revision(connection, "consumer", settings.schema_name)
+        deleted, inactive_seconds = Ledger(name, settings.schema_name).retention.deregister(
+            connection, _INACTIVE_SECONDS
+        )
+    if not deleted and inactive_seconds is not None:
+        raise SettingsError(
+            f"consumer {name!r} was active {format_duration(inactive_seconds)} ago; "
+            "stop it and wait an hour before deregistering it"
+        )
+    if not deleted:
+        raise SettingsError(f"consumer {name!r} is not registered in schema {settings.schema_name!r}")
+    message = f"consumer {name} is deregistered and no longer blocks ledger cleanup"
+    typer.echo(json.dumps({"consumer": name, "forgotten": True}) if as_json else message)

@@ -1,0 +1,42 @@
+"""The ``migrate`` and ``roles`` commands."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Annotated
+
+import typer
+
+from consumer.cli.options import Schema
+from consumer.ledger.roles import ROLES
+from consumer.settings import ConsumerSettings
+from outbox.cli.commands import (
+    Json,
+    Prefix,
+    run_migrate,
+    warn_of_unknown_variables,
+)
+from outbox.postgres.roles import script
+from outbox.settings import RelaySettings
+
+
+def migrate(
+    schema: Schema = None,
+    sql: Annotated[bool, typer.Option("--sql", help="Print the statements for a DBA instead of running them.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Create or upgrade the consumer's tables. Safe to run at any time, including concurrently.
+
+    Example: consumer migrate
+    """
+    warn_of_unknown_variables(ConsumerSettings, RelaySettings)
+    run_migrate("consumer", schema or os.environ.get("CONSUMER_SCHEMA") or "public", sql, as_json)
+
+
+def roles(schema: Schema = None, prefix: Prefix = "outbox") -> None:
+    """Print SQL that creates least-privilege consumer, operator and monitor roles. Run it in psql as a superuser.
+
+    Example: consumer roles | psql app
+    """
+    sys.stdout.write(script("consumer", ROLES, schema or os.environ.get("CONSUMER_SCHEMA") or "public", prefix))

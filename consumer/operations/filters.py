@@ -1,0 +1,69 @@
+"""Parse the filters that operators enter on the command line or in the dashboard."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+
+from consumer.ledger import Connection, Operations, Selection
+from outbox.errors import SettingsError
+
+_AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
+_AGO_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+
+
+class InvalidFilter(SettingsError):
+    """A filter is malformed, or a required filter is missing."""
+
+
+def parse_selection(
+    connection: Connection, operations: Operations, ids: Sequence[str] | None = None, reason: str | None = None,
+    type: str | None = None, topic: str | None = None, key: str | None = None, since: str | None = None,
+    until: str | None = None, limit: int | None = None, allow_all: bool = True,
+) -> Selection:  # fmt: skip
+    """Build a Selection from the text of command-line options or form fields.
+
+    Args:
+        allow_all: Accept an empty filter, which selects every row.
+
+    Raises:
+        SettingsError: An option is invalid, or a required filter is missing.
+    """
+    if not allow_all and all(option is None for option in (ids, reason, type, topic, key, since, until, limit)):
+        raise InvalidFilter("specify a filter (--id, --reason, --type, …) or --all")
+    numbers, events = [], []
+    for text in ids or ():
+        try:
+            if text.isdecimal() and len(text) < 20:
+                numbers.append(int(text))
+            else:
+                events.append(uuid.UUID(text))
+        except ValueError:
+            raise InvalidFilter(f"--id: {text!r} is neither a dead letter number nor an event ID") from None
+    now = operations.now(connection) if since or until else datetime.now(UTC)
+    return Selection(
+        numbers=tuple(numbers),
+        events=tuple(events),
+        reason=reason,
+        type=type,
+        topic=topic,
+        key=key,
+        limit=limit,
+        since=_parse_time("--since", since, now),
+        until=_parse_time("--until", until, now),
+    )
+
+
+def _parse_time(option: str, text: str | None, now: datetime) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        if ago := _AGO.fullmatch(text):
+            return now - timedelta(seconds=float(ago[1]) * _AGO_SECONDS[ago[2]])
+        return datetime.fromisoformat(text)
+    except (ValueError, OverflowError):
+        raise InvalidFilter(
+            f"{option}: must be a time such as 2026-01-31T12:00:00+03:00 or a duration such as 2h"
+        ) from None
