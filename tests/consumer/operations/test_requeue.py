@@ -1,4 +1,4 @@
-"""From a handler that fails to a dead letter and back, with a relay, streams and a consumer that are real."""
+"""Dead-lettering and requeueing end to end, with a real relay, Redis and worker."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from typing import Any
 import psycopg
 import pytest
 from sqlalchemy.orm import Session
-from typer.testing import CliRunner
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.cli import app
@@ -31,6 +30,7 @@ from consumer.operations.dead_letters import choose, discard, requeue
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from tests.support import forkserver
+from tests.support.cached_cli import invoke
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, drain, note
 from tests.support.time_zones import process_time_zone as process_time_zone
 from tests.support.waiting import eventually
@@ -39,7 +39,7 @@ NAME = "shop"
 
 
 class Shop(RelayHarness):
-    """A consumer whose handler fails until it is mended, and an operator."""
+    """A consumer whose handler fails until it is fixed, and an operator."""
 
     broken = True
 
@@ -55,13 +55,13 @@ class Shop(RelayHarness):
             raise ValueError("the handler is broken")
 
     def consumer(self, *types: str, order: Order = Order.ANY) -> Consumer:
-        made = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
+        created = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
         for kind in types or ("credited",):
-            made.on(kind, order=order)(self.handle)
-        return made
+            created.on(kind, order=order)(self.handle)
+        return created
 
     def work(self, until: Callable[[], object], consumer: Consumer | None = None, **options: Any) -> None:
-        """Publish, and let a process of the consumer run until then."""
+        """Publish, then run a worker until the condition holds."""
         drain(self.relay())
         given: dict[str, Any] = {
             "database_url": self.database_url,
@@ -82,18 +82,18 @@ class Shop(RelayHarness):
     def waiting(self) -> int:
         return int(self.one("SELECT count(*) FROM public.message_failures"))
 
-    def over(self) -> bool:
-        """Whether nothing waits any more, and nothing is pending."""
+    def is_idle(self) -> bool:
+        """Return whether no event is waiting or pending."""
         return not self.waiting() and not self.redis.xpending(self.key(), NAME)["pending"]
 
     def died(self, number: int = 1) -> Callable[[], bool]:
-        return lambda: self.dead() == number and self.over()
+        return lambda: self.dead() == number and self.is_idle()
 
     def done(self, number: int) -> Callable[[], bool]:
-        return lambda: self.effects().total() == number and self.over()
+        return lambda: self.effects().total() == number and self.is_idle()
 
     def dead_command(self, what: str, *arguments: str, code: int = 0) -> str:
-        result = CliRunner().invoke(app, ["dead", what, NAME, *arguments], env={"DATABASE_URL": self.database_url})
+        result = invoke(app, ["dead", what, NAME, *arguments], env={"DATABASE_URL": self.database_url})
         assert result.exit_code == code, (result.output, result.exception)
         return result.stdout
 
@@ -107,14 +107,14 @@ class Shop(RelayHarness):
 
 @pytest.fixture
 def shop(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
-    with Shop(database_url, redis_url, prefix) as made:
-        yield made
+    with Shop(database_url, redis_url, prefix) as created:
+        yield created
 
 
 @pytest.fixture
 def resp3(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
-    with Shop(database_url, f"{redis_url}?protocol=3", prefix) as made:
-        yield made
+    with Shop(database_url, f"{redis_url}?protocol=3", prefix) as created:
+        yield created
 
 
 @pytest.mark.parametrize("which", ["shop", "resp3"])
@@ -145,7 +145,7 @@ def test_o_65_o_70_requeued_events_get_all_attempts_and_take_effect_once(
     shop.work(shop.done(3))
     assert shop.requeue("--all") == 0
     assert (shop.effects(), shop.dead()) == (dict.fromkeys(ids, 1), 0)
-    shop.redis.delete(shop.key(), f"{shop.key()}:relay")  # all comes again
+    shop.redis.delete(shop.key(), f"{shop.key()}:relay")  # forces republishing
     shop.write(1)
     shop.work(shop.done(4))
     assert max(shop.effects().values()) == 1
@@ -157,12 +157,12 @@ class Exact:
 
 
 @dataclass
-class Mended:
+class Fixed:
     amount: int | Decimal
 
 
-def test_a_payload_of_another_type_is_applied_after_the_type_was_mended(shop: Shop) -> None:
-    """The letter is decoded anew, by the annotation of whoever runs it."""
+def test_an_invalid_payload_is_applied_after_its_type_is_fixed(shop: Shop) -> None:
+    """A requeued event is decoded with the annotation of the current handler."""
     shop.broken = False
 
     def deployed(wanted: type) -> Consumer:
@@ -170,28 +170,29 @@ def test_a_payload_of_another_type_is_applied_after_the_type_was_mended(shop: Sh
             shop.handle(event, session)
 
         handler.__annotations__["event"] = Envelope[wanted]  # type: ignore[valid-type]
-        made = Consumer(NAME, topics=[TOPIC])
-        made.on("credited")(handler)
-        return made
+        created = Consumer(NAME, topics=[TOPIC])
+        created.on("credited")(handler)
+        return created
 
     (fits,) = shop.write(1, payload={"amount": 5})
     (other,) = shop.write(1, payload={"amount": "0.30"})
     shop.work(lambda: shop.dead() == 1 and shop.done(1)(), deployed(Exact))
-    assert shop.requeue("--reason", "payload") == 1, "not mended yet"
-    shop.work(lambda: shop.dead() == 1 and shop.over(), deployed(Exact))
+    assert shop.requeue("--reason", "payload") == 1, "not fixed yet"
+    shop.work(lambda: shop.dead() == 1 and shop.is_idle(), deployed(Exact))
     (letter,) = shop.letters()
     assert (letter["event_id"], letter["reason"]) == (other, "payload")
     assert letter["error"].startswith("payload.amount: ")
     assert "0.30" not in letter["error"]
     assert shop.requeue("--reason", "payload") == 1
-    shop.work(shop.done(2), deployed(Mended))
+    shop.work(shop.done(2), deployed(Fixed))
     assert [(str(event.id), event.payload) for event in shop.seen] == [
-        (fits, Exact(5)), (other, Mended(Decimal("0.30"))),
-    ]  # fmt: skip
+        (fits, Exact(5)),
+        (other, Fixed(Decimal("0.30"))),
+    ]
     assert shop.dead() == 0
 
 
-def test_o_34_what_an_old_version_had_no_handler_for_is_requeued_for_the_new_one(shop: Shop) -> None:
+def test_o_34_an_unhandled_event_is_requeued_after_its_handler_is_deployed(shop: Shop) -> None:
     shop.broken = False
     first, new, last = shop.write(1) + shop.write(1, type="refunded") + shop.write(1)
     shop.work(lambda: shop.effects().total() == 2 and shop.dead() == 1, no_handler_seconds=0.3)
@@ -204,16 +205,24 @@ def test_o_34_what_an_old_version_had_no_handler_for_is_requeued_for_the_new_one
 
 
 @pytest.mark.parametrize("time_zone", ["Asia/Kolkata", "America/New_York"])
-def test_o_66_o_68_o_69_o_71_o_72_bytes_are_the_same_at_each_stage(
+def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
     shop: Shop, time_zone: str, process_time_zone: str
 ) -> None:
-    """In the stream, waiting, dead, exported, waiting again, and at the handler that takes them; in whatever time zone."""
+    """The stages are stream, retry, dead letter, export, requeue and handler. The time zone has no effect."""
     shop.db.execute(f"ALTER DATABASE \"{shop.db.info.dbname}\" SET timezone = '{time_zone}'")  # type: ignore[arg-type]
     assert shop.connect().execute("SHOW timezone").fetchone() == (time_zone,)
     payloads: list[Any] = [
-        {"t": "a\x00b"}, "😀 שלום e\u0301 𠜎 \u2028", [9007199254740993, 9223372036854775807, -1, 2**80],
-        [Decimal("1234567890.123456789"), Decimal("1E+3"), Decimal("0.10")], None, {}, [], "", 0, False,
-    ]  # fmt: skip
+        {"t": "a\x00b"},
+        "😀 שלום e\u0301 𠜎 \u2028",
+        [9007199254740993, 9223372036854775807, -1, 2**80],
+        [Decimal("1234567890.123456789"), Decimal("1E+3"), Decimal("0.10")],
+        None,
+        {},
+        [],
+        "",
+        0,
+        False,
+    ]
     ids = [shop.write(1, payload=payload, key="ключ 😀")[0] for payload in payloads]
     raw: list[tuple[str, bytes]] = [
         ("application/json", b'{"n": 0.1234567890123456789, "m":1.10 }'),
@@ -268,8 +277,8 @@ def test_o_66_o_68_o_69_o_71_o_72_bytes_are_the_same_at_each_stage(
     assert {found[event_id].key for event_id in ids[:10]} == {"ключ 😀"}
 
 
-def test_o_66_o_67_what_strangers_wrote_stays_as_it_is_at_each_stage(shop: Shop) -> None:
-    """What no JSON or PostgreSQL holds is no event, also when it is requeued; the rest waits, dies and is applied, byte for byte."""
+def test_o_66_o_67_externally_written_entries_are_preserved_at_each_stage(shop: Shop) -> None:
+    """Entries that JSON or PostgreSQL cannot represent stay undecodable; the others are applied unchanged."""
     bad = [b"NaN", b'{"a": [Infinity]}', b"-1e400", b"\xff\xfe", b""]
     good = [
         b'{"t": "\\ud800"}',
@@ -297,11 +306,11 @@ def test_o_66_o_67_what_strangers_wrote_stays_as_it_is_at_each_stage(shop: Shop)
         rows = [fields for (fields,) in shop.db.execute("SELECT fields FROM public.dead_letters")]
         return Counter(dict(zip(parts[::2], parts[1::2], strict=True))[b"data"] for parts in rows)
 
-    all_of_them = Counter([*bad, *good, b"1", shop.event().data])
+    expected = Counter([*bad, *good, b"1", shop.event().data])
     for _ in range(2):
         shop.work(shop.died(12))
         assert Counter(letter["reason"] for letter in shop.letters()) == {"undecodable": 6, "attempts": 6}
-        assert stored() == all_of_them
+        assert stored() == expected
         assert shop.requeue("--all") == 12
     shop.broken, shop.seen = False, []
     shop.work(lambda: shop.died(6)() and shop.done(6)())
@@ -318,7 +327,7 @@ class _Trap:
         return (Path.touch, (self.marker,))
 
 
-def test_o_93_a_pickle_is_looked_at_and_requeued_and_never_loaded(shop: Shop, tmp_path: Path) -> None:
+def test_o_93_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tmp_path: Path) -> None:
     marker = tmp_path / "loaded"
     trap = pickle.dumps(_Trap(marker))
     shop.write(1)
@@ -339,11 +348,11 @@ def test_o_93_a_pickle_is_looked_at_and_requeued_and_never_loaded(shop: Shop, tm
     shop.work(shop.died(2))
     assert [(letter["reason"], letter["event_id"]) for letter in shop.letters()] == [("undecodable", None)] * 2
     assert not marker.exists()
-    pickle.loads(trap)  # noqa: S301 - the trap is set
+    pickle.loads(trap)  # noqa: S301 - proves that loading would be detected
     assert marker.exists()
 
 
-def test_what_could_not_be_read_is_applied_by_a_version_that_can(shop: Shop) -> None:
+def test_an_undecodable_entry_is_applied_once_it_can_be_decoded(shop: Shop) -> None:
     shop.broken = False
     shop.write(1)
     drain(shop.relay())
@@ -352,26 +361,26 @@ def test_what_could_not_be_read_is_applied_by_a_version_that_can(shop: Shop) -> 
     shop.redis.xadd(shop.key(), fields | {b"version": b"one"})
     shop.work(lambda: shop.dead() == 1 and shop.effects().total() == 1)
     good = [part for pair in (fields | {b"version": b"2"}).items() for part in pair]
-    shop.db.execute("UPDATE public.dead_letters SET fields = %s", (good,))  # as if we could read it now
+    shop.db.execute("UPDATE public.dead_letters SET fields = %s", (good,))  # simulates a newer decoder
     assert shop.requeue("--all") == 1
     shop.work(shop.done(2))
     assert shop.effects()[fields[b"id"].decode()] == 1
 
 
-def test_past_the_gap_that_a_discarded_version_leaves(shop: Shop) -> None:
-    """The second of four fails for good; the later ones wait, are put aside, and go on without it."""
+def test_past_gap_skips_a_discarded_version(shop: Shop) -> None:
+    """Version 2 fails permanently. Later versions are parked, dead-lettered, and then applied without it."""
     ids = [shop.write(1, version=version)[0] for version in (1, 2, 3, 4)]
-    strict = self_mending(shop, ids[1])
+    strict = failing_on(shop, ids[1])
     shop.work(lambda: shop.dead() == 1 and shop.waiting() == 2, strict)
     (second,) = shop.letters()
-    result = CliRunner().invoke(
+    result = invoke(
         app, ["dead", "discard", NAME, "--id", str(second["number"]), "--yes"], env={"DATABASE_URL": shop.database_url}
     )
-    assert "2 later events of their keys wait for them" in result.stderr
+    assert "2 later events" in result.stderr
     shop.db.execute("UPDATE public.message_failures SET give_up_at = now(), next_attempt_at = now()")
     shop.work(shop.died(2), strict)
     assert {letter["reason"] for letter in shop.letters()} == {"gap"}
-    assert shop.requeue("--all") == 2, "it is still there"
+    assert shop.requeue("--all") == 2, "the gap remains"
     shop.work(
         lambda: (
             shop.waiting() == 2 and not shop.one("SELECT count(*) FROM public.message_failures WHERE reason <> 'gap'")
@@ -386,44 +395,44 @@ def test_past_the_gap_that_a_discarded_version_leaves(shop: Shop) -> None:
     assert applied == [1, 3, 4]
 
 
-def self_mending(shop: Shop, broken: str) -> Consumer:
+def failing_on(shop: Shop, broken: str) -> Consumer:
     """A consumer with Order.NEXT whose handler fails with one event only."""
-    made = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
+    created = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
 
-    @made.on("credited", order=Order.NEXT)
+    @created.on("credited", order=Order.NEXT)
     def handle(event: Envelope, session: Session) -> None:
         shop.broken = str(event.id) == broken
         shop.handle(event, session)
 
-    return made
+    return created
 
 
 @pytest.mark.long
-def test_processes_and_operators_at_once_apply_each_event_once_or_have_thrown_it_away(shop: Shop) -> None:
-    """Two processes whose handler fails a few times, with some events always, two people who requeue, one who throws those away."""
+def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop: Shop) -> None:
+    """Two workers fail repeatedly, two operators requeue, and a third discards the events that always fail."""
     tries = Counter[str]()
 
-    def moody(event: Envelope, session: Session) -> None:
+    def fail_repeatedly(event: Envelope, session: Session) -> None:
         note(event, session)
         tries[str(event.id)] += 1
-        if tries[str(event.id)] < 3 + event.id.int % 3 or str(event.id) in hopeless:
+        if tries[str(event.id)] < 3 + event.id.int % 3 or str(event.id) in always_failing:
             raise ValueError("not yet")
 
     flaky = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
-    flaky.on("credited")(moody)
-    ids, thrown, over, failures = shop.write(120), set[str](), threading.Event(), list[BaseException]()
-    hopeless = set(ids[:10])
+    flaky.on("credited")(fail_repeatedly)
+    ids, discarded, stop, failures = shop.write(120), set[str](), threading.Event(), list[BaseException]()
+    always_failing = set(ids[:10])
     drain(shop.relay())
     given: dict[str, Any] = {"database_url": shop.database_url, "redis_url": shop.redis_url, "key_prefix": shop.prefix}
 
-    def beside(work: Callable[[], object]) -> threading.Thread:
+    def start_thread(work: Callable[[], object]) -> threading.Thread:
         def run() -> None:
             try:
-                while not over.wait(0.01):
+                while not stop.wait(0.01):
                     work()
             except BaseException as error:
                 failures.append(error)
-                over.set()
+                stop.set()
 
         thread = threading.Thread(target=run)
         thread.start()
@@ -437,32 +446,33 @@ def test_processes_and_operators_at_once_apply_each_event_once_or_have_thrown_it
         for _ in requeue(connection, operations, choose(connection, operations, Selection())):
             pass
 
-    def throw_away() -> None:
-        for event_id in hopeless - thrown:
+    def discard_some() -> None:
+        for event_id in always_failing - discarded:
             chosen = choose(connections[2], operations, Selection(events=(uuid.UUID(event_id),)))
             if sum(progress.done for progress in discard(connections[2], operations, chosen)):
-                thrown.add(event_id)
+                discarded.add(event_id)
 
     threads = [
-        *(beside(worker.run_once) for worker in workers), *(beside(partial(again, c)) for c in connections[:2]),
-        beside(throw_away),
-    ]  # fmt: skip
+        *(start_thread(worker.run_once) for worker in workers),
+        *(start_thread(partial(again, c)) for c in connections[:2]),
+        start_thread(discard_some),
+    ]
     try:
-        eventually(lambda: over.is_set() or shop.effects().total() + len(thrown) >= len(ids), 90)
+        eventually(lambda: stop.is_set() or shop.effects().total() + len(discarded) >= len(ids), 90)
     finally:
-        over.set()
+        stop.set()
         for thread in threads:
             thread.join(60)
         for worker in workers:
             worker.close()
     assert failures == []
-    assert shop.effects() == dict.fromkeys(set(ids) - thrown, 1)
-    assert (thrown, shop.dead(), shop.waiting()) == (hopeless, 0, 0)
+    assert shop.effects() == dict.fromkeys(set(ids) - discarded, 1)
+    assert (discarded, shop.dead(), shop.waiting()) == (always_failing, 0, 0)
     outcomes = shop.db.execute("SELECT outcome, count(*) FROM public.processed_messages GROUP BY outcome").fetchall()
     assert dict(outcomes) == {"applied": 110, "dead": 10}
 
 
-def test_what_is_thrown_away_to_be_forgotten_is_applied_when_it_comes_again(shop: Shop) -> None:
+def test_an_event_discarded_with_forget_is_applied_on_replay(shop: Shop) -> None:
     ids = shop.write(2)
     shop.work(shop.died(2))
     numbers = {letter["event_id"]: str(letter["number"]) for letter in shop.letters()}
@@ -478,7 +488,7 @@ def test_what_is_thrown_away_to_be_forgotten_is_applied_when_it_comes_again(shop
     assert shop.effects()[ids[0]] == 0
 
 
-def test_o_95_no_password_is_said_by_the_commands() -> None:
+def test_o_95_dead_letter_commands_do_not_print_passwords() -> None:
     address = "postgresql+psycopg://somebody:S3cr3t%21%2540@127.0.0.1:1/db"
     environment = os.environ | {"DATABASE_URL": address}
     command = [sys.executable, "-m", "consumer", "dead", "requeue", NAME, "--all"]

@@ -1,0 +1,54 @@
+"""`consumer waiting` and `consumer status`."""
+
+from __future__ import annotations
+
+import uuid
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tests.support.dead_letter_commands import NAME, DeadLetterCommands
+
+
+def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> None:
+    event = uuid.uuid4()
+    cli.add_waiting(
+        event, attempts=3, error_class="ValueError", error="ValueError: no", next_attempt_at="2030-01-01T00:00:00Z"
+    )
+    cli.add_waiting(reason="gap", version=5, first_failed_at="2026-01-01T00:00:00Z")
+    cli.add_waiting(consumer="other")
+    cli.add_dead_letter(uuid.uuid4())
+    first, second = cli.json("waiting", NAME)
+    assert (first["event_id"], first["attempts"], first["error"]) == (str(event), 3, "ValueError: no")
+    assert first["next_attempt_at"] == "2030-01-01T00:00:00+00:00"
+    assert (second["reason"], second["give_up_at"]) == ("gap", "2030-01-01T00:00:00+00:00")
+    assert [found["number"] for found in cli.json("waiting", NAME, "--reason", "gap")] == [second["number"]]
+    lines = cli.output("waiting", NAME).splitlines()
+    assert f"{event}  3 attempts  ValueError" in lines[0]
+    assert lines[0].endswith("  next 2030-01-01T00:00:00Z")
+    sums = cli.json("status", NAME)
+    assert sums.pop("paused") is None
+    assert {what: {reason: found["count"] for reason, found in by.items()} for what, by in sums.items()} == {
+        "waiting": {"failed": 1, "gap": 1},
+        "dead": {"failed": 1},
+    }
+    assert sums["waiting"]["gap"]["oldest_seconds"] > 86_400
+    assert sums["waiting"]["failed"]["due_seconds"] == 0
+    assert "dead     1 (failed)" in cli.output("status", NAME)
+    assert "no waiting events" in cli.output("status", "third")
+
+
+def test_status_reports_a_pause_at_the_dead_letter_limit(
+    cli: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CONSUMER_DEAD_LETTER_LIMIT", "3")
+    monkeypatch.setenv("CONSUMER_DEAD_LETTER_WINDOW_SECONDS", "60")
+    for age in (0, 1, 61):
+        cli.add_dead_letter(uuid.uuid4(), created_at=datetime.now(UTC) - timedelta(seconds=age))
+    cli.add_dead_letter(uuid.uuid4(), consumer="other")
+    assert "paused" not in cli.output("status", NAME)
+    cli.add_dead_letter(uuid.uuid4())
+    assert cli.json("status", NAME)["paused"] == {"dead_letters": 3, "within_seconds": 60}
+    assert cli.output("status", NAME).startswith("paused: 3 dead letters within 60 s (CONSUMER_DEAD_LETTER_LIMIT)")
+    monkeypatch.setenv("CONSUMER_DEAD_LETTER_LIMIT", "0")
+    assert cli.json("status", NAME)["paused"] is None
