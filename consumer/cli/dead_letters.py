@@ -239,4 +239,4 @@ REASONS = options.REASONS  # TRANSITION: use consumer.cli.options.REASONS
 
 def selection_of(*args: Any, all_of_them: bool) -> Selection:
     # TRANSITION: use consumer.operations.filters.parse_selection(allow_all=...)
-    return parse_selection(*args, allow_all=all_of_them)  # type: ignore[arg-type]
+    return parse_selection(*args, allow_all=all_of_them)  # type: ignore[misc]

@@ -20,7 +20,7 @@ from outbox.cli.commands import (
 from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings, check_schema, database_url_from_environment
-from outbox.transport.base import CONSUMER_NAME
+from outbox.transport import CONSUMER_NAME
 
 Target = Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The Consumer, e.g. myapp.handlers:wallet.")]
 Schema = Annotated[

@@ -75,7 +75,7 @@ def reconcile(
             still_at_it("comparing"),
         ):
             schemas.check_revision(ledger, "consumer", settings.schema_name)
-            now = store.now(outbox)
+            now = store.events.now(outbox)
             report = compare(
                 consumer,
                 outbox,

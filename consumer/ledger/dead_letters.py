@@ -21,8 +21,7 @@ from consumer.ledger.statements import (
     with_lock_timeout,
 )
 from outbox.envelope import Envelope
-from outbox.transport import Delivery
-from outbox.transport.base import topic_of
+from outbox.transport import Delivery, topic_of
 
 #: Byte and field limits for truncating a dead letter.
 TRUNCATED_BYTES = 1 << 20

@@ -27,8 +27,7 @@ from consumer.ledger.statements import (
 )
 from consumer.ledger.versions import Entity
 from outbox.envelope import Envelope
-from outbox.transport import Delivery
-from outbox.transport.base import topic_of
+from outbox.transport import Delivery, topic_of
 
 #: Approximate limit on the stored size of the events in one lease. At least one event is leased.
 LEASED_BYTES = 16 << 20

@@ -35,10 +35,9 @@ from outbox.doctor import (
 from outbox.errors import StreamUnusable
 from outbox.postgres import schema as schemas
 from outbox.postgres.roles import both
-from outbox.store import DatabaseFacts, reading
+from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration
-from outbox.transport import Router
-from outbox.transport.base import StreamInfo, side_stream, streams_of
+from outbox.transport import Router, StreamInfo, side_stream, streams_of
 
 #: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
 _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
@@ -105,7 +104,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     never_expire = settings.dead_letter_retention_days is None
     yield upkeep_rights(connection, ledger.schema, MAINTENANCE if never_expire else both(MAINTENANCE, DEAD_LETTERS))
     yield partition_rights(connection, ledger.schema, "processed_messages")
-    with reading(connection):
+    with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)

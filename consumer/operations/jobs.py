@@ -27,8 +27,7 @@ from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
-from outbox.transport import ListTransport, Settled, Transport
-from outbox.transport.base import JobState, queue_of
+from outbox.transport import JobState, ListTransport, Settled, Transport, queue_of
 
 _log = logging.getLogger("consumer.jobs")
 

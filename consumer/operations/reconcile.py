@@ -106,7 +106,7 @@ def reconcile(
         now: The current time by the outbox's clock.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
-    recorded = store.recorded(outbox, consumer.topics, since)
+    recorded = store.events.recorded(outbox, consumer.topics, since)
     processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCK_SKEW)
     for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
         if not isinstance(event, Recorded):
@@ -124,8 +124,8 @@ def reconcile(
     # Cleanup runs concurrently, so the retention bound is read after the lookup.
     rest = unknown.numbered()
     while batch := list(islice(rest, _LOOKUP_BATCH)):
-        known = store.known(outbox, [event_id for event_id, _ in batch])
-        retained_since = store.kept_since(outbox)
+        known = store.events.existing_ids(outbox, [event_id for event_id, _ in batch])
+        retained_since = store.events.retained_since(outbox)
         retained_ms = _milliseconds(retained_since) if retained_since else 0
         for event_id, recorded_by in batch:
             if event_id in known:

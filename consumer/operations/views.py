@@ -16,7 +16,7 @@ from consumer.ledger import FailedMessage
 from consumer.operations.dead_letters import Kept
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.formatting import plain
-from outbox.transport.base import JobState, queue_of
+from outbox.transport import JobState, queue_of
 
 #: The explanation and remedy for each skip reason.
 SKIP_EXPLANATIONS = {

@@ -65,9 +65,12 @@ def create_partition(harness: RelayHarness, first: float, last: float) -> str:
 def age(harness: RelayHarness, days: float) -> None:
     """Move all stored timestamps back by `days` days."""
     for table, columns in {
-        "outbox": ["created_at"], "outbox_batch": ["sealed_at"], "processed_messages": ["processed_at"],
-        "entity_versions": ["updated_at"], "consumer_retention": ["seen_at", "outbox_since", "before_since", "begun_at"],
-    }.items():  # fmt: skip
+        "outbox": ["created_at"],
+        "outbox_batch": ["sealed_at"],
+        "processed_messages": ["processed_at"],
+        "entity_versions": ["updated_at"],
+        "consumer_retention": ["seen_at", "outbox_since", "before_since", "begun_at"],
+    }.items():
         for column in columns:
             harness.db.execute(f"UPDATE public.{table} SET {column} = {column} - interval '{days} days'")  # noqa: S608 - constant names
     harness.db.execute("UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id()")  # or it counts as a move

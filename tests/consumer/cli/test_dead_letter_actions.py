@@ -218,7 +218,7 @@ def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: Dea
 @pytest.mark.long
 def test_an_interrupted_requeue_can_be_resumed(cli: DeadLetterCommands) -> None:
     cli.db.execute(
-        "WITH l AS (INSERT INTO public.dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, topic) "
+        "WITH l AS (INSERT INTO dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, topic) "
         "SELECT 'wallet', 't', i || '-0', gen_random_uuid(), 'failed', '', '{}', 't' FROM generate_series(1, 1000) i "
         "RETURNING event_id) "
         "INSERT INTO public.processed_messages (consumer, event_id, outcome) SELECT 'wallet', event_id, 'dead' FROM l"

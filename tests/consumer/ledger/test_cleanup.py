@@ -100,7 +100,7 @@ def test_a_recently_processed_event_with_an_old_id_is_retained(harness: RelayHar
 
 def test_a_retained_partition_does_not_block_dropping_others(harness: RelayHarness) -> None:
     old = [create_partition(harness, first, first - 9) for first in (80, 70, 60)]
-    queries, now = Ledger("ledger"), Store().now(harness.db)
+    queries, now = Ledger("ledger"), Store().events.now(harness.db)
     for days, processed in ((75, "now"), (65, "2020-01-01"), (55, "now")):
         harness.db.execute(
             "INSERT INTO public.processed_messages (consumer, event_id, processed_at) VALUES ('ledger', %s, %s)",
@@ -108,12 +108,12 @@ def test_a_retained_partition_does_not_block_dropping_others(harness: RelayHarne
         )
     names = [queries.partitions.drop_expired(harness.db, now) for _ in range(2)]
     assert names == [old[1], None]
-    later = Store().now(harness.db)
+    later = Store().events.now(harness.db)
     assert [queries.partitions.drop_expired(harness.db, later) for _ in range(3)] == [old[0], old[2], None]
 
 
 def test_a_partition_ending_after_the_cutoff_is_retained(harness: RelayHarness) -> None:
-    name, queries, now = create_partition(harness, 30, 10), Ledger("ledger"), Store().now(harness.db)
+    name, queries, now = create_partition(harness, 30, 10), Ledger("ledger"), Store().events.now(harness.db)
     assert queries.partitions.drop_expired(harness.db, now - timedelta(days=11)) is None
     assert queries.partitions.drop_expired(harness.db, now) == name
 
@@ -121,7 +121,7 @@ def test_a_partition_ending_after_the_cutoff_is_retained(harness: RelayHarness) 
 def test_waiting_events_are_never_purged(harness: RelayHarness) -> None:
     """The ledger row prevents a second effect, even if another consumer cleans up while its own is down."""
     held, _ = create_partition(harness, 80, 71), create_partition(harness, 70, 61)
-    queries, now, old = Ledger("ledger"), Store().now(harness.db), [aged_id(75), uuid.uuid4()]
+    queries, now, old = Ledger("ledger"), Store().events.now(harness.db), [aged_id(75), uuid.uuid4()]
     for event_id, outcome in (
         (old[0], "waiting"),
         (old[1], "waiting"),
@@ -163,13 +163,13 @@ def test_the_search_for_recent_rows_reads_few_pages(harness: RelayHarness) -> No
     (read,) = re.findall(r"Heap Blocks: lossy=(\d+)", shown) or ["0"]
     assert "Bitmap Index Scan on processed_messages" in shown
     assert int(read) < 256, "of about 700 pages"
-    assert Ledger("ledger").partitions.drop_expired(harness.db, Store().now(harness.db)) == name
+    assert Ledger("ledger").partitions.drop_expired(harness.db, Store().events.now(harness.db)) == name
 
 
 def test_a_concurrent_insert_prevents_dropping_an_old_partition(harness: RelayHarness) -> None:
     """The row is invisible when the partition is first checked, and committed before the drop."""
     busy = create_partition(harness, 60, 50)
-    queries, now = Ledger("ledger"), Store().now(harness.db)
+    queries, now = Ledger("ledger"), Store().events.now(harness.db)
     with psycopg.connect(harness.database_url) as writer, harness.connect(autocommit=True) as other:
         queries.processed.claim(writer, [aged_id(55)])
         dropping = threading.Thread(target=lambda: queries.partitions.drop_expired(other, now))
@@ -226,7 +226,7 @@ def test_expired_partitions_are_dropped_and_other_rows_deleted_in_batches(databa
                 "INSERT INTO processed_messages (consumer, event_id, processed_at) VALUES ('ledger', %s, %s)",
                 (event_id, "2020-01-01" if event_id in (old, *other[:2]) else "now"),
             )
-        now = Store().now(connection)
+        now = Store().events.now(connection)
         before, later = now - timedelta(days=15), now + timedelta(days=365)
         assert queries.partitions.drop_expired(connection, before) == names[0]
         assert queries.partitions.drop_expired(connection, before) is None
@@ -245,6 +245,6 @@ def test_versions_of_inactive_keys_are_purged(harness: RelayHarness) -> None:
         VALUES ('ledger', 't', 't', 'old', 1, now() - interval '40 days'), ('ledger', 't', 't', 'new', 1, now())
     """)
     with harness.connect(autocommit=True) as connection:
-        before = Store().now(connection) - timedelta(days=30)
+        before = Store().events.now(connection) - timedelta(days=30)
         assert Ledger("ledger").cleanup.delete_expired(connection, before, 100) == 1
     assert harness.one("SELECT key FROM public.entity_versions") == "new"

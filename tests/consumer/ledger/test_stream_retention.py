@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from outbox.errors import SettingsError, StreamUnusable
-from outbox.transport import StreamTransport
-from outbox.transport.base import StreamState, stream_of, streams_of
+from outbox.transport import StreamState, StreamTransport, stream_of, streams_of
 from tests.support.ledger_retention import (
     DAY,
     age,

@@ -20,7 +20,7 @@ from consumer.operations.reconcile import Report, reconcile
 from outbox.embedded import ValkeyServer
 from outbox.postgres import schema as schemas
 from outbox.store import Store
-from outbox.transport.base import side_stream
+from outbox.transport import side_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
@@ -35,7 +35,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 
 def compare(harness: RelayHarness, grace: float = 0) -> Report:
     with harness.connect() as outbox, harness.connect() as other:
-        now = Store().now(outbox)
+        now = Store().events.now(outbox)
         return reconcile(ledger, outbox, other, since=now - timedelta(days=1), now=now, grace=timedelta(seconds=grace))
 
 
@@ -268,7 +268,8 @@ def test_a_large_comparison_is_exact_and_uses_bounded_memory(harness: RelayHarne
     harness.db.execute("DROP INDEX public.outbox_xid")  # only relays need it, and it takes long to fill
     harness.db.execute("""
         INSERT INTO public.outbox (event_id, topic, type, key, version, data, created_at)
-        SELECT ('01a00000-0000-7000-8000-' || lpad(to_hex(i), 12, '0'))::uuid, 'accounts', 'credited', 'A', i, '1'::bytea,
+        SELECT ('01a00000-0000-7000-8000-' || lpad(to_hex(i), 12, '0'))::uuid,
+               'accounts', 'credited', 'A', i, '1'::bytea,
                now() - CASE WHEN i <= 280000 THEN interval '1 hour' ELSE interval '0' END
         FROM generate_series(1, 300000) i
     """)
