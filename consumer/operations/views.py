@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -17,6 +18,11 @@ from consumer.operations.dead_letters import Kept
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of
+
+#: Unicode categories: controls, format characters (such as bidirectional overrides), line and paragraph separators.
+_UNSAFE_CATEGORIES = {"Cc", "Cf", "Zl", "Zp"}
+#: Format characters that ordinary Persian, Indic and emoji text requires.
+_JOINERS = {"\N{ZERO WIDTH NON-JOINER}", "\N{ZERO WIDTH JOINER}"}
 
 #: The explanation and remedy for each skip reason.
 SKIP_EXPLANATIONS = {
@@ -116,13 +122,19 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     yield from field_lines(field_pairs(parts), payload)
 
 
+def _escape_unsafe(text: str) -> str:
+    """Escape characters that can control a terminal, break the line, or reorder or hide text."""
+    unsafe = {c for c in set(text) - _JOINERS if unicodedata.category(c) in _UNSAFE_CATEGORIES}
+    return text.translate({ord(c): c.encode("unicode_escape").decode() for c in unsafe})
+
+
 def field_lines(fields: Iterable[tuple[bytes, bytes]], payload: bool) -> Iterator[str]:
-    """Yield one line per raw field, with its value if `payload` is set."""
+    """Yield one line per raw field, with its value if `payload` is set: as text if it is UTF-8, else in hex."""
     for key, value in fields:
         shown = ""
         if payload:
             text = _text(value)
-            shown = f": {text}" if text is not None and text.isprintable() else f", hex: {value.hex()}"
+            shown = f": {_escape_unsafe(text)}" if text is not None else f", hex: {value.hex()}"
         yield f"  field     {plain(key.decode(errors='backslashreplace'))}, {len(value):,} bytes{shown}"
 
 
@@ -268,7 +280,9 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
             f", to run at {_optional_time(state.due_at)}" if state.due_at else ""
         )
         if state.result is not None:
-            yield f"  result    {len(state.result):,} bytes" + (f": {plain(state.result.decode())}" if payload else "")
+            yield f"  result    {len(state.result):,} bytes" + (
+                f": {_escape_unsafe(state.result.decode())}" if payload else ""
+            )
     for consumer in sorted(admin.owners[queue]):
         yield f"  ledger    consumer {consumer}: {item.outcomes.get(consumer, 'not processed')}"
     for _, failure, _ in item.waiting:

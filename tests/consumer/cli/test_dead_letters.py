@@ -127,12 +127,19 @@ def test_show_prints_payloads_only_on_request(cli: DeadLetterCommands) -> None:
     assert '  field     data, 16 bytes: {"card": "xyzw"}\n' in output
     assert "  field     raw, 2 bytes, hex: ff00\n" in output
     assert "  field     \\xfe, 1 bytes: 1\n" in output
-    assert "  field     lines, 3 bytes, hex: 610a62\n" in output
+    assert "  field     lines, 3 bytes: a\\nb\n" in output
     (shown,) = cli.json("dead", "show", NAME, str(number), "--payload")
     assert [base64.b64decode(field["base64"]) for field in shown["fields"]] == fields[1::2]
     assert shown["fields"][1]["text"] == '{"card": "xyzw"}'
     assert "text" not in shown["fields"][2]
     assert base64.b64decode(shown["fields"][3]["name_base64"]) == b"\xfe"
+
+
+def test_utf8_payloads_stay_readable_with_only_unsafe_characters_escaped(cli: DeadLetterCommands) -> None:
+    safe = "Teapot 12\u00a0EUR 1\u202f000 茶\u3000壺 👩\u200d💻"
+    number = cli.add_dead_letter(fields=[b"data", f"{safe}\x1b[2J\x9b\u202e\u2028\u2029\r\x00".encode()])
+    output = cli.output("dead", "show", NAME, str(number), "--payload")
+    assert output.splitlines()[-1].endswith(rf": {safe}\x1b[2J\x9b\u202e\u2028\u2029\r\x00")
 
 
 def test_untrusted_text_is_escaped(cli: DeadLetterCommands) -> None:
