@@ -1,6 +1,6 @@
 """Assemble the ``consumer`` command from its command groups."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import typer
 
@@ -22,16 +22,15 @@ def _options(version: Version = False) -> None:
     pass
 
 
-#: Sections of ``--help``, in display order.
-_GROUPS: dict[str, Sequence[Callable[..., None]]] = {
-    "Setup": [setup.migrate, setup.roles],
-    "Services": [services.run],
-    "Monitoring": [monitoring.status, monitoring.waiting, monitoring.doctor],
-    "Recovery": [recovery.reconcile, recovery.forget],
-}
-for _title, _commands in _GROUPS.items():
-    for _command in _commands:
-        app.command(rich_help_panel=_title)(_command)
+def _add_help_section(title: str, *commands: Callable[..., None]) -> None:
+    for command in commands:
+        app.command(rich_help_panel=title)(command)
+
+
+_add_help_section("Setup", setup.migrate, setup.roles)
+_add_help_section("Services", services.run)
+_add_help_section("Monitoring", monitoring.status, monitoring.waiting, monitoring.doctor)
+_add_help_section("Recovery", recovery.reconcile, recovery.forget)
 for _group in (dead_letters.app, jobs.app):
     app.add_typer(_group, rich_help_panel="Dead letters and jobs")
 
