@@ -26,9 +26,9 @@ _SETTINGS = {
 
 
 class Cluster:
-    """`primaries` servers with the slots spread evenly, and a replica of each; as a context manager it is closed at the end.
+    """A cluster with evenly distributed slots and optional replicas. Use as a context manager.
 
-    `nodes` has the first primaries in front and their replicas, in the same order, behind; `clients` one client of each.
+    `nodes` lists the initial primaries, then their replicas in the same order. `clients` has one client per node.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""A TCP proxy between a client and a server of the tests: it cuts, goes deaf, drops replies, delays; by itself or at a pattern.
+"""A TCP proxy that disconnects, drops or delays traffic, on demand or when it matches a pattern.
 
-One thread a direction of a connection. What it does is set from outside at any time and holds for what arrives from then on.
+Each connection has one thread per direction. Mode changes apply to subsequent traffic.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class _Sentinel(ValkeyServer):
 
 
 class Watched:
-    """A primary and a replica, and three sentinels of which two must agree; as a context manager it is closed at the end."""
+    """A primary, a replica and three sentinels with a quorum of two. Use as a context manager."""
 
     def __init__(self, program: Path | None = None, settings: dict[str, str] | None = None) -> None:
         settings = {"repl-diskless-sync-delay": "0"} | (settings or {})

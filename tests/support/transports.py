@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster
 
 GROUP = "wallet"
 SERVERS = sorted(redis_servers())
-#: Protocol, and whether the client decodes replies. Each value of both stands in the first two; the crosswise ones take long.
+#: Client configurations: RESP version and `decode_responses`.
 CLIENTS = [(2, False), (3, True), (2, True), (3, False)]
 
 

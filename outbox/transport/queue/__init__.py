@@ -1,4 +1,4 @@
-"""Job queues on Redis: `transport` runs the Lua scripts, and `codec` converts their arguments and replies."""
+"""Job queues on Redis: `transport` runs the scripts, `codec` converts their data, and `listeners` wakes workers."""
 
 from outbox.transport.queue.transport import KEPT, ListTransport
 

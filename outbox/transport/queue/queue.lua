@@ -98,6 +98,6 @@ end
 
 local function checked_group(group)  -- an error reply unless this consumer owns the queue
   if call('HGET', relay, 'group') == group then return nil end
-  return redis.error_reply('NOGROUP this queue is not, or no longer, the queue of consumer ' .. group)
+  return redis.error_reply('NOGROUP this queue is not owned by consumer ' .. group)
 end
 

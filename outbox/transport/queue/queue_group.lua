@@ -10,8 +10,8 @@ sizes()
 local group = call('HGET', relay, 'group')
 if ARGV[1] == 'drop' then return group == ARGV[2] and call('HDEL', relay, 'group') or 0 end
 if group and group ~= ARGV[2] then
-  return redis.error_reply('ERR this queue is the queue of consumer ' .. group .. ', and a job is done by one consumer only: '
-    .. 'two ledgers would do it twice. If ' .. group .. ' is gone for good, '
-    .. '`outbox drop-group ' .. group .. '` frees it')
+  return redis.error_reply('ERR this queue is owned by consumer ' .. group .. ', and a queue can have only one consumer: '
+    .. 'two ledgers would run each job twice. If ' .. group .. ' is decommissioned, '
+    .. '`outbox drop-group ' .. group .. '` releases the queue')
 end
 return group and 0 or call('HSET', relay, 'group', ARGV[2])

@@ -15,7 +15,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 import time
 import uuid
@@ -39,11 +38,12 @@ from outbox.transport.queue.codec import (
     parse_stream_state,
     split_receipt,
 )
+from outbox.transport.queue.listeners import ListenerPool
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script, packed
-from outbox.transport.redis.servers import Listener, Server, answer
+from outbox.transport.redis.servers import Server, answer
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
 
 _log = logging.getLogger("outbox.transport.list")
@@ -87,15 +87,12 @@ class ListTransport(RelayedTransport):
         self._claim_seconds, self._claim_ms, self._kept = claim_seconds, round(claim_seconds * 1000), kept
         self._reclaim_due = 0.0
         self._register_due: dict[str, float] = {}
-        self._listeners: list[Listener] = []
-        self._process_id = os.getpid()
-        self._subscribe_failure_logged = False
+        self._listeners = ListenerPool(self._servers)
         #: Read errors by group and stream, deferred because other queues returned jobs.
         self._deferred_errors: dict[tuple[str, str], TransportError] = {}
 
     def close(self) -> None:
-        while self._listeners:
-            self._listeners.pop().close()
+        self._listeners.close()
         super().close()
 
     # --- the relay's side ---
@@ -153,16 +150,16 @@ class ListTransport(RelayedTransport):
         found, delay = self._read(group, consumer, streams, count)
         if found or block_seconds <= 0:
             return found
-        listener = self._listener()
+        channels = [f"{self._key(stream)}:wake" for stream in streams]
+        listener = self._listeners.acquire()
         try:
             while not found and (left := end - time.monotonic()) > 0:
-                if not self._subscribe(listener, streams):  # a new subscription may have missed a notification
-                    self._await_notification(listener, min(left, delay, _LONGEST_WAIT_SECONDS))
+                self._listeners.wait(listener, channels, min(left, delay, _LONGEST_WAIT_SECONDS))
                 found, delay = self._read(group, consumer, streams, count)
         finally:
             if found:
                 listener.unsubscribe()  # notifications would accumulate while the worker is busy
-            self._listeners.append(listener)
+            self._listeners.release(listener)
         return found
 
     def _read(self, group: str, consumer: str, streams: Sequence[str], count: int) -> tuple[list[Delivery], float]:
@@ -457,30 +454,3 @@ class ListTransport(RelayedTransport):
                 lost[0].decode(errors="replace"),
                 extra={"action": "jobs_lost", "stream": stream, "lost": len(lost)},
             )
-
-    def _listener(self) -> Listener:
-        if self._process_id != os.getpid():  # after a fork, the listeners belong to the parent
-            self._listeners, self._process_id = [], os.getpid()
-        try:
-            return self._listeners.pop()
-        except IndexError:
-            return Listener(self._servers)
-
-    def _subscribe(self, listener: Listener, streams: Sequence[str]) -> bool:
-        try:
-            return listener.subscribe([f"{self._key(stream)}:wake" for stream in streams])
-        except TransportError as error:
-            if not self._subscribe_failure_logged:
-                self._subscribe_failure_logged = True
-                _log.warning(
-                    "cannot subscribe to job notifications; polling instead: %s", error, extra={"action": "deaf"}
-                )
-            return False
-
-    @staticmethod
-    def _await_notification(listener: Listener, seconds: float) -> None:
-        started = time.monotonic()
-        try:
-            listener.wait(seconds)
-        except TransportError:  # the next poll reports a persistent error
-            time.sleep(max(0.0, seconds - (time.monotonic() - started)))

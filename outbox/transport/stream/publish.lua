@@ -22,8 +22,8 @@ local current, stream = look()
 if ARGV[2] == '' or current ~= ARGV[1] or (current == ARGV[2] and ARGV[6] == '') then return current end
 
 if stream and stream['last-generated-id'] == '18446744073709551615-18446744073709551615' then
-  return redis.error_reply('ERR somebody has taken the last possible id of this stream, so that nothing can be added to it any '
-    .. 'more: delete it (DEL), and the relay publishes again what is not acknowledged')
+  return redis.error_reply('ERR an external client used the last possible id of this stream, so no entries can be '
+    .. 'added: delete it (DEL), and the relay republishes unacknowledged events')
 end
 local owned = current ~= '' and call('HMGET', KEYS[2], 'outbox')[1]
 local last, added, length = nil, 0, 0

@@ -43,7 +43,7 @@ def printed(*arguments: str, **environment: str) -> list[list[str]]:
 
 @pytest.mark.parametrize("topics", [[], [TOPIC, QUEUE]], ids=["all", "named"])
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_everything_works_and_nothing_is_refused(
+def test_generated_users_are_denied_no_required_command(
     name: str, topics: list[str], database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey(name)
@@ -116,9 +116,14 @@ def work(bench: RelayHarness, consumer: Consumer, redis_url: str) -> None:
 REFUSED = {
     "relay": ["XREADGROUP GROUP g c STREAMS {payments} >", "XADD {customers} * a 1", "SET session 1"],
     "consumer": ["XADD {payments} * a 1", "XGROUP DESTROY {payments} g", "XREADGROUP GROUP g c STREAMS {customers} >"],
-    "monitor": ["XADD {payments} * a 1", "XACK {payments} g 0-1", "XTRIM {payments} MAXLEN 0", "XRANGE {customers} - +",
-                "HSET {payments}:relay batch 1"],
-}  # fmt: skip
+    "monitor": [
+        "XADD {payments} * a 1",
+        "XACK {payments} g 0-1",
+        "XTRIM {payments} MAXLEN 0",
+        "XRANGE {customers} - +",
+        "HSET {payments}:relay batch 1",
+    ],
+}
 EVERYONE = [
     "FLUSHALL",
     "CONFIG GET requirepass",
@@ -130,7 +135,7 @@ EVERYONE = [
 ]
 
 
-def test_nobody_does_what_is_not_his(own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_users_cannot_run_commands_of_other_roles(own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     admin: Any = redis.Redis.from_url(server.url)
     for command in printed("payments"):
@@ -148,7 +153,7 @@ def test_nobody_does_what_is_not_his(own_valkey: Callable[..., ValkeyServer]) ->
     admin.close()
 
 
-def test_what_the_scripts_call_is_allowed() -> None:
+def test_all_script_commands_are_allowed() -> None:
     """A script that gets a new command must not fail half-way for those who have such users."""
     folder = Path(acl.__file__).parents[1]
     allowed = {kind: {rule[1:] for rule in rules if rule[0] == "+"} for _, _, kind, *rules in printed()}
@@ -162,7 +167,7 @@ def test_what_the_scripts_call_is_allowed() -> None:
         assert names <= allowed[who], script.name
 
 
-def test_users_are_made_as_the_page_says(own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> None:
+def test_documented_commands_create_users(own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> None:
     shutil.which("redis-cli") or missing("no redis-cli: apt-get install redis-tools")
     server = own_valkey()
     with redis.Redis.from_url(server.url) as admin:
@@ -174,15 +179,18 @@ def test_users_are_made_as_the_page_says(own_valkey: Callable[..., ValkeyServer]
     done = subprocess.run(
         ["bash", "-ec", re.sub(r"^\$ ", "", script, flags=re.MULTILINE)],
         env=os.environ | {"RELAY_PASSWORD": "pw #1", "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-        cwd=tmp_path, capture_output=True, text=True, timeout=60,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     *answers, saved = done.stdout.split("\n", 4)
     assert (answers, "ACL file" in saved) == (["OK"] * 4, True), done
     with redis.Redis.from_url(server.url, username="outbox_relay", password="pw #1") as relay:
         assert relay.info("memory")
 
 
-def test_passwords_stay(own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_passwords_are_preserved(own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     admin: Any = redis.Redis.from_url(server.url)
     for number in range(2):
@@ -196,7 +204,7 @@ def test_passwords_stay(own_valkey: Callable[..., ValkeyServer]) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["a b"], ["{a}"], ["*"], ["--prefix", "a b"], ["queue/a:b"]])
-def test_o_94_names_that_would_be_more_rules_are_refused(arguments: list[str]) -> None:
+def test_o_94_names_that_inject_rules_are_rejected(arguments: list[str]) -> None:
     done = CliRunner().invoke(app, ["acl", *arguments])
     assert done.exit_code != 0
     assert done.stdout == ""

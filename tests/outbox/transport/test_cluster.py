@@ -1,4 +1,4 @@
-"""Relay and consumer on a cluster whose slots move and whose primaries die, as processes that nobody restarts (case O-91)."""
+"""Relay and consumer processes survive slot migration and failover (case O-91)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from consumer.worker.claims import Recovery
 from outbox import Job, doctor
 from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
-from outbox.transport import Delivery, ListTransport, StreamTransport
-from outbox.transport.base import streams_of
+from outbox.transport import Delivery, ListTransport, StreamTransport, streams_of
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.transports import marker, part
@@ -34,10 +33,16 @@ LANES = 8
 KEYS = 24
 STREAMS = streams_of(TOPIC, LANES)
 QUICK = {
-    "OUTBOX_LANES": f"{TOPIC}={LANES}", "OUTBOX_REDIS_TIMEOUT_SECONDS": "2", "OUTBOX_TRIM_SECONDS": "0.5",
-    "OUTBOX_STREAM_KEEP_SECONDS": "600", "CONSUMER_CLAIM_SECONDS": "1", "CONSUMER_CHECK_SECONDS": "0.2",
-    "CONSUMER_BLOCK_SECONDS": "0.5", "CONSUMER_REDIS_TIMEOUT_SECONDS": "2", "CONSUMER_BACKOFF_MAX_SECONDS": "0.3",
-}  # fmt: skip
+    "OUTBOX_LANES": f"{TOPIC}={LANES}",
+    "OUTBOX_REDIS_TIMEOUT_SECONDS": "2",
+    "OUTBOX_TRIM_SECONDS": "0.5",
+    "OUTBOX_STREAM_KEEP_SECONDS": "600",
+    "CONSUMER_CLAIM_SECONDS": "1",
+    "CONSUMER_CHECK_SECONDS": "0.2",
+    "CONSUMER_BLOCK_SECONDS": "0.5",
+    "CONSUMER_REDIS_TIMEOUT_SECONDS": "2",
+    "CONSUMER_BACKOFF_MAX_SECONDS": "0.3",
+}
 
 
 @pytest.fixture
@@ -130,7 +135,7 @@ def scene(request: pytest.FixtureRequest, database_url: str, stack: ExitStack, t
 
 
 @pytest.mark.parametrize("scene", [name for name in ("redis8", "valkey9") if name in redis_servers()], indirect=True)
-def test_o_91_slots_are_moved_under_way(scene: Scene) -> None:
+def test_o_91_slots_migrate_under_load(scene: Scene) -> None:
     """Every lane's slot goes to another node, and one of them stands between two for a while."""
     cluster = scene.cluster
     for stream, slot in zip(STREAMS, scene.slots(*STREAMS), strict=True):
@@ -175,7 +180,7 @@ def _length(cluster: Cluster, node: int, scene: Scene) -> int:
         return int(client.xlen(scene.bench.key(STREAMS[0])))
 
 
-def test_o_91_a_failover_by_hand(scene: Scene) -> None:
+def test_o_91_manual_failover(scene: Scene) -> None:
     cluster = scene.cluster
     for primary in range(cluster.size):
         heir = cluster.replica_of(primary)
@@ -186,7 +191,7 @@ def test_o_91_a_failover_by_hand(scene: Scene) -> None:
     scene.check()
 
 
-# --- one node, and the others -----------------------------------------------------------------------------------------------
+# --- one node, and the others ---
 
 
 @pytest.fixture
@@ -212,16 +217,20 @@ def streams_by_node(cluster: Cluster) -> dict[int, list[str]]:
     return found
 
 
-def test_a_node_that_is_away_stops_only_its_own_streams(stack: ExitStack, bare: Cluster, database_url: str) -> None:
+def test_unavailable_node_stops_only_its_streams(stack: ExitStack, bare: Cluster, database_url: str) -> None:
     """Killed, and later started again without its data: relay and consumer go on with the others, and then with all."""
     lost = set(streams_by_node(bare)[0])
     bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
     bench.make_tables()
     relay = bench.relay(lanes={TOPIC: LANES}, check_seconds=0.01, redis_timeout_seconds=1)
     settings = ConsumerSettings(
-        database_url=database_url, redis_url=bare.url, lanes={TOPIC: LANES}, block_seconds=0.05, check_seconds=0.05,
+        database_url=database_url,
+        redis_url=bare.url,
+        lanes={TOPIC: LANES},
+        block_seconds=0.05,
+        check_seconds=0.05,
         redis_timeout_seconds=1,
-    )  # fmt: skip
+    )
     worker = closed(stack, Worker(ledger, settings))
 
     def write() -> set[str]:
@@ -251,7 +260,7 @@ def _ids(bench: RelayHarness, stream: str) -> list[bytes]:
     return [fields[b"id"] for _, fields in bench.redis.xrange(bench.key(stream))]
 
 
-def test_errors_of_a_node_that_is_away_are_those_of_its_streams(stack: ExitStack, bare: Cluster) -> None:
+def test_node_failure_is_reported_per_stream(stack: ExitStack, bare: Cluster) -> None:
     there, by_node = transport(stack, bare), streams_by_node(bare)
     there.publish([part(1, stream=stream) for stream in STREAMS])
     there.open("wallet", STREAMS)
@@ -295,7 +304,7 @@ def test_a_cluster_that_refuses_everything_is_unavailable(stack: ExitStack) -> N
     eventually(lambda: there.markers([fine]) == {fine: marker(1)}, 20, ignoring=(TransportUnavailable,))
 
 
-def test_a_node_that_hangs_is_waited_for_once(stack: ExitStack, bare: Cluster) -> None:
+def test_unresponsive_node_enters_cooldown(stack: ExitStack, bare: Cluster) -> None:
     there, by_node = transport(stack, bare, block_seconds=0), streams_by_node(bare)
     there.publish([part(1, stream=stream) for stream in STREAMS])
     bare.nodes[0].pause()
@@ -308,7 +317,7 @@ def test_a_node_that_hangs_is_waited_for_once(stack: ExitStack, bare: Cluster) -
     assert time.monotonic() - began < 2 * 1
 
 
-def test_a_slot_between_two_nodes(stack: ExitStack, bare: Cluster) -> None:
+def test_migrating_slot(stack: ExitStack, bare: Cluster) -> None:
     """Its keys are found on either side; where one is here and one is there, the stream waits, and no other does."""
     there, reader = transport(stack, bare), transport(stack, bare)
     there.publish([part(1, stream=stream) for stream in STREAMS])
@@ -333,7 +342,7 @@ def test_a_slot_between_two_nodes(stack: ExitStack, bare: Cluster) -> None:
     assert bare.owner(f"{{{stream}}}") == 1
 
 
-def test_o_91_a_queue_between_two_nodes_waits_until_it_is_at_one(stack: ExitStack, bare: Cluster) -> None:
+def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, bare: Cluster) -> None:
     """No script sees half of its keys: each does all or is refused, so that every job is done, once."""
     there, stream = closed(stack, ListTransport.from_url(bare.url, timeout_seconds=1)), "queue/moved"
     there.open("mailer", [stream])
@@ -365,7 +374,7 @@ def test_o_91_a_queue_between_two_nodes_waits_until_it_is_at_one(stack: ExitStac
     assert (state.length, state.missing) == (0, 0)
 
 
-def test_scripts_forgotten_by_one_node(stack: ExitStack, bare: Cluster) -> None:
+def test_scripts_are_reloaded_on_one_node(stack: ExitStack, bare: Cluster) -> None:
     there = transport(stack, bare)
     there.publish([part(1, stream=stream) for stream in STREAMS])
     bare.clients[1].script_flush()
@@ -373,7 +382,7 @@ def test_scripts_forgotten_by_one_node(stack: ExitStack, bare: Cluster) -> None:
     assert answers == [marker(2)] * LANES + [marker(3)] * LANES
 
 
-def test_the_fullest_node_counts(stack: ExitStack, bare: Cluster) -> None:
+def test_memory_share_reports_fullest_node(stack: ExitStack, bare: Cluster) -> None:
     there = transport(stack, bare)
     for client, limit in zip(bare.clients, (1 << 30, 64 << 20, 1 << 30), strict=True):
         client.config_set("maxmemory", limit)
@@ -382,7 +391,7 @@ def test_the_fullest_node_counts(stack: ExitStack, bare: Cluster) -> None:
     assert share == pytest.approx(used / (64 << 20), rel=0.2)
 
 
-def test_what_was_read_ahead_is_handed_back_at_the_end(stack: ExitStack, bare: Cluster) -> None:
+def test_close_releases_prefetched_entries(stack: ExitStack, bare: Cluster) -> None:
     there, other = transport(stack, bare, block_seconds=1), transport(stack, bare)
     there.open("wallet", STREAMS)
     first, *others = STREAMS
@@ -397,7 +406,7 @@ def test_what_was_read_ahead_is_handed_back_at_the_end(stack: ExitStack, bare: C
     assert {d.count for d in claimed} == {1}
 
 
-def test_an_entry_of_any_stream_is_read_at_once(stack: ExitStack, bare: Cluster) -> None:
+def test_entry_in_any_stream_wakes_reader(stack: ExitStack, bare: Cluster) -> None:
     """However the others wait: within a small part of the block time."""
     there, other = transport(stack, bare, block_seconds=5), transport(stack, bare)
     there.open("wallet", STREAMS)
@@ -416,7 +425,7 @@ def test_an_entry_of_any_stream_is_read_at_once(stack: ExitStack, bare: Cluster)
     assert sorted(took)[len(took) // 2] < 0.2
 
 
-def test_doctor_looks_at_every_node(stack: ExitStack, bare: Cluster, database_url: str) -> None:
+def test_doctor_checks_every_node(stack: ExitStack, bare: Cluster, database_url: str) -> None:
     bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
     bare.clients[2].config_set("maxmemory-policy", "allkeys-lru")
     findings = doctor.examine(bench.settings())
@@ -430,7 +439,7 @@ def test_doctor_looks_at_every_node(stack: ExitStack, bare: Cluster, database_ur
     assert "redis+cluster://" in alone.do
 
 
-def test_a_server_of_a_cluster_by_a_plain_address_says_so(stack: ExitStack, bare: Cluster) -> None:
+def test_standalone_url_for_cluster_node_is_reported(stack: ExitStack, bare: Cluster) -> None:
     alone = closed(stack, StreamTransport.from_url(bare.nodes[0].url))
     answers = alone.markers(STREAMS)
     assert None in answers.values()
@@ -438,7 +447,7 @@ def test_a_server_of_a_cluster_by_a_plain_address_says_so(stack: ExitStack, bare
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_a_server_that_is_no_cluster_by_a_clusters_address(name: str, own_valkey: Callable[..., Any]) -> None:
+def test_cluster_url_for_standalone_server_is_reported(name: str, own_valkey: Callable[..., Any]) -> None:
     there = StreamTransport.from_url(own_valkey(name).url.replace("redis://", "redis+cluster://"))
     with pytest.raises(TransportUnavailable, match="cluster support disabled"):
         there.markers(["a"])

@@ -41,10 +41,10 @@ def everything_arrives(database_url: str, redis_url: str, client: Any) -> None:
         ] == []
 
 
-# --- several hosts of a database ---------------------------------------------------------------------------------------
+# --- several hosts of a database ---
 
 
-def test_a_host_that_does_not_answer_leaves_time_for_the_others(database_url: str) -> None:
+def test_unresponsive_host_leaves_time_for_other_hosts(database_url: str) -> None:
     """As after a failover. Each of five has two of the ten seconds."""
     parts, begun = conninfo_to_dict(database_url), time.monotonic()
     with socket.create_server(("127.0.0.1", 0)) as deaf:
@@ -58,7 +58,7 @@ def test_a_host_that_does_not_answer_leaves_time_for_the_others(database_url: st
     assert 1 < time.monotonic() - begun < 8
 
 
-# --- Unix sockets ---------------------------------------------------------------------------------------------------------
+# --- Unix sockets ---
 
 
 @pytest.mark.parametrize("scheme", ["unix", "unix with a database"])
@@ -74,10 +74,10 @@ def test_a_unix_socket(database_url: str, own_valkey: Callable[..., ValkeyServer
         transport.markers([TOPIC])
 
 
-# --- sentinels -----------------------------------------------------------------------------------------------------------
+# --- sentinels ---
 
 
-def test_o_95_sentinels_that_do_not_answer_are_named_without_their_password() -> None:
+def test_o_95_sentinel_errors_omit_password() -> None:
     """redis-py 6 and 7.0 show every option of a connection in that error, and later ones all but the password."""
     url = "redis+sentinel://127.0.0.1:1,127.0.0.1:2/main?sentinel_password=S3cr3t"
     transport = StreamTransport.from_url(url)
@@ -90,7 +90,7 @@ def test_o_95_sentinels_that_do_not_answer_are_named_without_their_password() ->
     assert "S3cr3t" not in str(found.value)
 
 
-# --- TLS -------------------------------------------------------------------------------------------------------------------
+# --- TLS ---
 
 
 def test_tls(database_url: str, tls_server: Callable[[], str], certificates: Path) -> None:
@@ -113,7 +113,7 @@ def test_tls(database_url: str, tls_server: Callable[[], str], certificates: Pat
             there.markers(["a"])
 
 
-# --- users with few rights ----------------------------------------------------------------------------------------------------
+# --- users with few rights ---
 
 
 def as_users(servers: list[Any], *topics: str) -> None:
@@ -138,9 +138,13 @@ def the_rights_suffice(database_url: str, url: str, client: Any, lanes: int) -> 
         ]
         assert [found.level for found in rights] == ["ok"], rights
         consumer = bench.start(
-            "consumer", "run", "tests.support.relay_harness:ledger", REDIS_URL=with_user(url, "consumer"),
-            OUTBOX_LANES=f"{TOPIC}={lanes}", CONSUMER_BLOCK_SECONDS="0.2",
-        )  # fmt: skip
+            "consumer",
+            "run",
+            "tests.support.relay_harness:ledger",
+            REDIS_URL=with_user(url, "consumer"),
+            OUTBOX_LANES=f"{TOPIC}={lanes}",
+            CONSUMER_BLOCK_SECONDS="0.2",
+        )
         bench.make_tables()
         eventually(lambda: bench.effects() == Counter(dict.fromkeys(ids, 1)))
         consumer.terminate()
@@ -152,22 +156,20 @@ def the_rights_suffice(database_url: str, url: str, client: Any, lanes: int) -> 
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_the_rights_that_are_printed_suffice(
-    name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]
-) -> None:
+def test_generated_permissions_suffice(name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey(name)
     client = redis.Redis.from_url(server.url)
     as_users([client], TOPIC)
     the_rights_suffice(database_url, server.url, client, 1)
 
 
-def test_the_rights_that_are_printed_suffice_on_a_cluster(database_url: str) -> None:
+def test_generated_permissions_suffice_on_cluster(database_url: str) -> None:
     with Cluster(replicas=False) as cluster:
         as_users(cluster.clients, TOPIC)
         the_rights_suffice(database_url, cluster.url, cluster.raw(protocol=2), 4)
 
 
-def test_without_any_one_of_them_doctor_names_it(own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_doctor_names_each_missing_permission(own_valkey: Callable[..., ValkeyServer]) -> None:
     """So that none is too many."""
     server = own_valkey()
     client = redis.Redis.from_url(server.url)
@@ -184,7 +186,7 @@ def test_without_any_one_of_them_doctor_names_it(own_valkey: Callable[..., Valke
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_the_rights_that_are_printed_for_queues_suffice(name: str, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_generated_queue_permissions_suffice(name: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server, queue, group = own_valkey(name), "queue/mail", "mailer"
     client: Any = redis.Redis.from_url(server.url)
     as_users([client], queue)

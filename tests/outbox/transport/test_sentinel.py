@@ -20,9 +20,13 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 QUICK = {
-    "OUTBOX_REDIS_TIMEOUT_SECONDS": "1", "CONSUMER_REDIS_TIMEOUT_SECONDS": "1", "CONSUMER_BLOCK_SECONDS": "0.5",
-    "CONSUMER_CLAIM_SECONDS": "1", "CONSUMER_CHECK_SECONDS": "0.2", "CONSUMER_BACKOFF_MAX_SECONDS": "0.3",
-}  # fmt: skip
+    "OUTBOX_REDIS_TIMEOUT_SECONDS": "1",
+    "CONSUMER_REDIS_TIMEOUT_SECONDS": "1",
+    "CONSUMER_BLOCK_SECONDS": "0.5",
+    "CONSUMER_CLAIM_SECONDS": "1",
+    "CONSUMER_CHECK_SECONDS": "0.2",
+    "CONSUMER_BACKOFF_MAX_SECONDS": "0.3",
+}
 
 
 @pytest.fixture
@@ -61,7 +65,7 @@ def test_the_primary_is_lost_and_another_takes_over(database_url: str, stack: Ex
     assert bench.dead() == 0
 
 
-def test_sentinels_that_are_away_or_do_not_know_the_service(own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_unavailable_sentinels_and_unknown_service_are_reported(own_valkey: Callable[..., ValkeyServer]) -> None:
     for url in (
         "redis+sentinel://127.0.0.1:1,127.0.0.1:2/events",
         f"redis+sentinel://127.0.0.1:{own_valkey().port}/events",

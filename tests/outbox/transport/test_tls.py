@@ -1,4 +1,4 @@
-"""docs/operations/tls.md as it stands: its commands make the certificates, its addresses work, and its errors are what comes."""
+"""The commands, URLs and errors in docs/operations/tls.md."""
 
 from __future__ import annotations
 

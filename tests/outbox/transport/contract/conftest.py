@@ -1,0 +1,48 @@
+"""Backends for the contract tests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.transport_contract import QUEUES, REDIS_STREAMS, STREAMS, Memory
+from tests.support.transports import (
+    Queue,
+    Server,
+    made,
+)
+
+
+@pytest.fixture(params=[*STREAMS, *QUEUES])
+def backend(
+    request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
+) -> Iterator[Any]:
+    """A transport (`backend.transport`) and how to interfere with it."""
+    if request.param == ("memory",):
+        yield Memory()
+        return
+    server = made(request.param, server_urls, clusters)
+    yield server
+    server.close()
+
+
+@pytest.fixture(params=REDIS_STREAMS)
+def server(
+    request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
+) -> Iterator[Server]:
+    """Only the servers, for what memory cannot suffer."""
+    found = made(request.param, server_urls, clusters)
+    yield found
+    found.close()
+
+
+@pytest.fixture(params=QUEUES)
+def jobs(
+    request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
+) -> Iterator[Queue]:
+    found = made(request.param, server_urls, clusters)
+    yield found
+    found.close()

@@ -1,0 +1,88 @@
+"""Transport queue tests: keys and payloads."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+
+from outbox.envelope import uuid7, wire
+from outbox.transport import Delivery, ListTransport, MemoryTransport, Part
+from tests.support.queue_harness import COMPLETED, FAILED, GROUP, MAIL, add, batch, ids, job, keys, overdue, take
+from tests.support.transports import SERVERS, Queue, label, marker
+from tests.support.waiting import eventually
+
+
+def test_o_90_names_with_separators_do_not_collide(own: Callable[[str], Queue]) -> None:
+    """Names like these are refused where they come from; here they would do no harm. Nor do prefixes, on one server."""
+    backend, begun = own(SERVERS[-1]), 1
+    names = ["a", "a:processing", "a:delayed", "a:failed", "b{x}", " "]
+    transports = {prefix: ListTransport(backend.client(), prefix) for prefix in ("t1", "t1:a", "")}
+    expected: dict[str, dict[str, int]] = {prefix: {} for prefix in transports}
+    for prefix, transport in transports.items():
+        for name in names:
+            assert transport.open(GROUP, [f"queue/{name}"]) == {}
+            expected[prefix][name] = begun = begun + 1
+            transport.publish([batch([job() for _ in range(begun)], stream=f"queue/{name}")])
+            assert len(transport.read(GROUP, "one", [f"queue/{name}"], 1, 0)) == 1
+    for prefix, transport in transports.items():
+        counted = {state.queue: (state.counts["ready"] + 1, state.counts["running"]) for state in transport.queues()}
+        assert counted == {name: (number, 1) for name, number in expected[prefix].items()}
+    keys = Counter(re.fullmatch(r"(t1|t1:a|)(?:queues|\{queue/.*)", key.decode())[1] for key in backend.raw.scan_iter())
+    for prefix, numbers in expected.items():  # its jobs, five keys of each queue, and one
+        assert keys[prefix] == sum(numbers.values()) + 5 * len(names) + 1
+    backend.close()
+
+
+def test_o_91_all_keys_of_a_queue_are_in_one_slot(backend: Queue) -> None:
+    add(backend, job(), job(run_at=datetime.now(UTC) + timedelta(hours=1)), job(priority="low"), job(priority="high"))
+    backend.transport.ack(GROUP, take(backend, 2), [COMPLETED, FAILED])
+    found = list(keys(backend).values())
+    assert len(found) >= 10
+    assert {key.removeprefix(backend.prefix)[: len("{queue/mail}:")] for key in found} == {"{queue/mail}:"}
+
+
+def test_o_68_o_69_payload_bytes_are_preserved(backend: Queue) -> None:
+    """Through delay, hand-back, take-over, and being ready again."""
+    payloads = [
+        b'{"n":9007199254740993,"m":9223372036854775807,"d":0.1234567890123456789,"e":1E+3,"z":0.10}',
+        b"\xff\xfe\x00\x80",
+        bytes(range(256)),
+        b"",
+        b"x" * 300_000,
+    ]
+    due = (datetime.now(UTC) + timedelta(seconds=0.1)).isoformat()
+    rows = [
+        (data, str(uuid7()), "t", None, None, "application/octet-stream", None, None, f'{{"runat":"{due}"}}')
+        for data in payloads
+    ]
+    transport, hashes = backend.transport, [hashlib.sha256(data).digest() for data in payloads]
+    transport.open(GROUP, [MAIL])
+    transport.publish([Part(MAIL, None, marker(1), wire(rows, label(1)))])
+
+    def seen(deliveries: Sequence[Delivery]) -> list[Delivery]:
+        by_id = {ids([d])[0]: hashlib.sha256(d.fields[b"data"]).digest() for d in deliveries}
+        assert [by_id[row[1]] for row in rows] == hashes
+        return list(deliveries)
+
+    held: list[Delivery] = []
+    eventually(lambda: held.extend(take(backend)) or len(held) == len(rows))
+    transport.hand_back(GROUP, "one", seen(held))
+    held = seen(take(backend))
+    overdue(backend, *ids(held))
+    assert transport.reclaim() == len(rows)
+    held = seen(take(backend))
+    seen(transport.left(GROUP, "one", MAIL, 10))
+    seen(transport.claim(GROUP, "two", MAIL, 0, 10).deliveries)
+
+
+def test_memory_transport_accepts_job_outcomes(backend: Queue) -> None:
+    memory = MemoryTransport()
+    memory.open(GROUP, [MAIL])
+    memory.publish([batch([job(), job()])])
+    found = memory.read(GROUP, "one", [MAIL], 10, 0)
+    memory.ack(GROUP, found, [COMPLETED, FAILED])
+    memory.settle(MAIL, {uuid7(): COMPLETED})
+    assert memory.pending(GROUP, MAIL) == 0
