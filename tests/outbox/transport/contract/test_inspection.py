@@ -215,7 +215,8 @@ def test_group_progress_names_its_source_batch(backend: Any) -> None:
 
 def test_corrupt_metadata_at_worst_reads_as_missing_marker(server: Server) -> None:
     for field, value, last in [
-        ("added", "x", None), ("added", "nan", None), ("last", "x", None), ("batch", b"1:1:\xff", None), ("batch", "x", None),
+        ("added", "x", None), ("added", "nan", None), ("last", "x", None), ("batch", b"1:1:\xff", None),
+        ("batch", "x", None),
         ("absent", "x", marker(1)), ("since", "x", marker(1)),
     ]:  # fmt: skip
         publish_batches(server, 1)
