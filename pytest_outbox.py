@@ -130,7 +130,7 @@ def outbox_postgres_url(pytestconfig: pytest.Config) -> Iterator[str]:
     with _server("postgres", "DATABASE_URL", PostgresServer, settings={"fsync": "off"}) as (origin, url):
         url = database_address(url)
         connect = partial(psycopg.connect, url, connect_timeout=_CONNECT_SECONDS)
-        with _answer(origin, connect, psycopg.OperationalError) as connection:
+        with _probe(origin, connect, psycopg.OperationalError) as connection:
             version = connection.info.parameter_status("server_version")
         pytestconfig.stash.setdefault(_USED, {})["postgres"] = f"PostgreSQL {version} {origin}"
         yield url
@@ -145,7 +145,7 @@ def outbox_redis_url(pytestconfig: pytest.Config) -> Iterator[str]:
 
     with _server("redis", "REDIS_URL", ValkeyServer) as (origin, url):
         url = redis_address(url)
-        product, version = _answer(origin, partial(_product, url), TransportError)
+        product, version = _probe(origin, partial(_product, url), TransportError)
         pytestconfig.stash.setdefault(_USED, {})["redis"] = f"{product} {version} {origin}"
         yield url
 
@@ -168,9 +168,7 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
                 " WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid())"
             ).one()
         if others:
-            pytest.fail(
-                "outbox_prepare left a connection open: a database is cloned only while nobody is connected to it"
-            )
+            pytest.fail("outbox_prepare left a connection open: a database cannot be cloned while it has connections")
         yield name
 
 
@@ -214,7 +212,7 @@ def started(kind: type[_Server], **options: Any) -> _Server:
 def missing(reason: str) -> NoReturn:
     """Skip the test because a server is unavailable, or fail if CI is set."""
     if os.environ.get("CI", "").lower() not in ("", "0", "false"):
-        pytest.fail(f"{reason} (CI is set, so this is no skip)", pytrace=False)
+        pytest.fail(f"{reason} (CI is set, so the test fails instead of being skipped)", pytrace=False)
     pytest.skip(reason)
 
 
@@ -230,7 +228,7 @@ def _server(name: str, variable: str, kind: type[EmbeddedServer], **options: Any
             yield "embedded", stack.enter_context(started(kind, **options)).url
 
 
-def _answer(origin: str, ask: Callable[[], _T], error: type[Exception]) -> _T:
+def _probe(origin: str, ask: Callable[[], _T], error: type[Exception]) -> _T:
     """Return `ask()`, retrying only for containers, which may still be starting."""
     from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
@@ -310,9 +308,9 @@ def _product(url: str) -> tuple[str, str]:
     try:
         for server in servers.nodes().values():
             lines = answer(server, "", (b"INFO", "server")).decode().splitlines()
-            said = dict(line.split(":", 1) for line in lines if ":" in line)
-            product = "valkey" if "valkey_version" in said else "redis"
-            return product.title(), said[f"{product}_version"]
+            info = dict(line.split(":", 1) for line in lines if ":" in line)
+            product = "valkey" if "valkey_version" in info else "redis"
+            return product.title(), info[f"{product}_version"]
     finally:
         servers.close()
     raise AssertionError("a cluster has a server")

@@ -159,8 +159,8 @@ class OtherOutbox(StreamUnusable):
 
     def __init__(self) -> None:
         super().__init__(
-            "another outbox fills it, so nothing of this one is published there. Two outboxes that share a Redis need topics, or "
-            "an OUTBOX_KEY_PREFIX, of their own; if this database is to take the other one's place, run: outbox new-epoch",
+            "another outbox publishes to it, so this outbox does not. Outboxes that share a Redis need separate "
+            "topics or a separate OUTBOX_KEY_PREFIX. If this database replaces the other, run: outbox new-epoch",
             "OtherOutbox",
         )
 
@@ -187,9 +187,9 @@ class StaleRelay(OutboxError):
     def __init__(self, stream: str, epoch: int, ours: int) -> None:
         super().__init__(
             f"stream {stream} is in epoch {epoch}, this relay's database in epoch {ours}: "
-            "it is not the database that publishes now, so nothing is published from it. After a failover, point this relay "
-            "at the new primary; if this database is the one to go on with, run: outbox new-epoch. Two outboxes that share a "
-            "Redis need topics, or an OUTBOX_KEY_PREFIX, of their own"
+            "this database is not the active publisher, so its events are not published. After a failover, point "
+            "this relay at the new primary. To make this database the publisher, run: outbox new-epoch. "
+            "Outboxes that share a Redis need separate topics or a separate OUTBOX_KEY_PREFIX"
         )
         self.stream = stream
         self.epoch = epoch

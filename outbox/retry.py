@@ -21,7 +21,7 @@ _FIRST_PAUSE_SECONDS: Final = 0.05
 _REMIND_SECONDS: Final = 30.0
 #: SQLSTATE prefixes that indicate a server problem rather than a bad statement: connection (08), resources (53),
 #: operator intervention and shutdown (57P), system (58), and demotion to a read-only replica (25006).
-_AWAY: Final = ("08", "53", "57P", "58", "25006")
+_UNAVAILABLE_SQLSTATES: Final = ("08", "53", "57P", "58", "25006")
 
 
 class Stop:
@@ -58,7 +58,7 @@ def is_database_unavailable(error: BaseException | None) -> bool:
         return False
     if error.sqlstate is None:  # client-side error: refused, timed out, reset
         return isinstance(error, psycopg.OperationalError | psycopg.InterfaceError)
-    return error.sqlstate.startswith(_AWAY)
+    return error.sqlstate.startswith(_UNAVAILABLE_SQLSTATES)
 
 
 def retry_until_done(
@@ -84,18 +84,18 @@ def retry_until_done(
         BaseException: Any error that `worth_retrying` rejects.
     """
 
-    began, told, action = 0.0, 0.0, who.partition(" ")[0]
+    began, logged_at, action = 0.0, 0.0, who.partition(" ")[0]
 
     def before_sleep(state: tenacity.RetryCallState) -> None:
         error = state.outcome.exception() if state.outcome else None
         assert error is not None
-        nonlocal began, told
+        nonlocal began, logged_at
         now = time.monotonic()
-        began, notable = began or now, state.attempt_number == 1 or now - told >= _REMIND_SECONDS
-        told = now if notable else told
+        began, notable = began or now, state.attempt_number == 1 or now - logged_at >= _REMIND_SECONDS
+        logged_at = now if notable else logged_at
         log.log(
             logging.WARNING if notable else logging.DEBUG,
-            "%s waits, try %d: %s", who, state.attempt_number, one_line(error),
+            "%s will retry after failed attempt %d: %s", who, state.attempt_number, one_line(error),
             extra={"action": f"{action}_waits", "error": type(error).__name__},
         )  # fmt: skip
         failed(error)
@@ -103,10 +103,10 @@ def retry_until_done(
     def pause(seconds: float) -> None:
         stopping.wait(seconds)
 
-    grow = tenacity.wait_exponential(multiplier=_FIRST_PAUSE_SECONDS, max=longest_pause_seconds)
+    backoff = tenacity.wait_exponential(multiplier=_FIRST_PAUSE_SECONDS, max=longest_pause_seconds)
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(worth_retrying),
-        wait=lambda state: grow(state) * random.uniform(0.75, 1),
+        wait=lambda state: backoff(state) * random.uniform(0.75, 1),
         stop=lambda state: stopping.is_set(),
         sleep=pause,
         before_sleep=before_sleep,
@@ -117,6 +117,6 @@ def retry_until_done(
         return None
     if began and not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
         log.warning(
-            "%s goes on after %.1f s", who, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
+            "%s resumed after %.1f s", who, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
         )  # fmt: skip
     return result

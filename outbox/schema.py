@@ -1,5 +1,7 @@
 """Public functions for engines and migrations."""
 
-from outbox.postgres.schema import Branch, engine, include_object, migration_lock, serves, upgrade
+from outbox.postgres.connections import engine
+from outbox.postgres.schema import Branch, include_object, migration_lock, upgrade
+from outbox.postgres.schema import is_compatible as serves
 
 __all__ = ["Branch", "engine", "include_object", "migration_lock", "serves", "upgrade"]

@@ -97,7 +97,7 @@ class Writer:
 
     def _rows(self, events: tuple[Event, ...]) -> list[tuple[Any, ...]]:
         if len(events) > _MAX_EVENTS:
-            raise InvalidEvent("events", f"at most {_MAX_EVENTS} in one call, are {len(events)}")
+            raise InvalidEvent("events", f"at most {_MAX_EVENTS} in one call, got {len(events)}")
         for event in events:
             if not isinstance(event, Event):
                 raise TypeError(f"record takes Events (a list as *events), not {type(event).__name__}")
@@ -107,22 +107,30 @@ class Writer:
                 )
         if len(events) > 1 and len({event.id for event in events}) < len(events):
             twice = next(e.id for n, e in enumerate(events) if e.id in {other.id for other in events[:n]})
-            raise InvalidEvent("id", f"two events of one call have {twice}; consumers would apply the first alone")
+            raise InvalidEvent("id", f"{twice} occurs twice in one call; consumers would apply only the first event")
         context = otel.current() if events else {}
         return [
             (
-                e.id, e.topic, e.type, e.key, e.version, e.data, e.content_type, e.time or _now_unless_in(e.id), e.source,
+                e.id,
+                e.topic,
+                e.type,
+                e.key,
+                e.version,
+                e.data,
+                e.content_type,
+                e.time or _default_time(e.id),
+                e.source,
                 dict(otel.joined(e.all_headers, context)) or None,
             )
             for e in events
-        ]  # fmt: skip
+        ]
 
     def _insert(self, rows: list[tuple[Any, ...]]) -> Insert:
         values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
         return insert(outbox_table(self.schema)).inline().values(values)
 
 
-def _now_unless_in(event_id: uuid.UUID) -> datetime | None:
+def _default_time(event_id: uuid.UUID) -> datetime | None:
     """Return the default event time, or None for a UUIDv7, which embeds it. `UUID.version` is ten times slower."""
     bits = event_id.int
     return None if bits >> 76 & 15 == 7 and bits >> 62 & 3 == 2 else datetime.now(UTC)

@@ -1,1 +1,9 @@
-"""PostgreSQL infrastructure for both sides: connections, drivers, partitions, roles and migrations."""
+"""PostgreSQL infrastructure for producers and consumers.
+
+- `connections`: Connections, response timeouts and the server version check.
+- `poolers`: Detection of connection poolers.
+- `drivers`: Access to the caller's transaction.
+- `schema`: The migration runner and revision checks.
+- `partitions`, `partition_log`: Partition maintenance and its log messages.
+- `roles`: Privileges and the role script.
+"""

@@ -49,7 +49,7 @@ def connection_of(session: Caller, function: str) -> Connection | psycopg.Connec
         TypeError: The session type is not supported.
     """
     if hasattr(session, "in_atomic_block"):
-        session = _beneath_django(session, function)
+        session = _unwrap_django(session, function)
     if isinstance(session, psycopg.Connection):
         refuse_autocommit(session)
         return session
@@ -63,7 +63,7 @@ def connection_of(session: Caller, function: str) -> Connection | psycopg.Connec
     return connection
 
 
-def _beneath_django(django: Any, function: str) -> psycopg.Connection[Any]:
+def _unwrap_django(django: Any, function: str) -> psycopg.Connection[Any]:
     """Return the driver connection, after Django's checks for the wrong thread and for a broken atomic block."""
     django.validate_no_broken_transaction()
     with django.cursor() as cursor:
@@ -131,9 +131,9 @@ class explained:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        met = error.orig if isinstance(error, ProgrammingError) else error
-        if isinstance(met, _NO_TABLE):
-            raise schemas.no_tables(self.branch, self.schema) from error
+        cause = error.orig if isinstance(error, ProgrammingError) else error
+        if isinstance(cause, _NO_TABLE):
+            raise schemas.missing_tables_error(self.branch, self.schema) from error
 
 
 def _is_async(session: object) -> bool:

@@ -7,7 +7,6 @@ rows of the affected range go to the default partition and processing continues.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,20 +15,17 @@ from typing import Any, Final, LiteralString, NamedTuple
 import psycopg
 from psycopg import sql
 
+from outbox.postgres.partition_log import MaintenanceLog
 from outbox.retry import is_database_unavailable
 from outbox.text.formatting import one_line
 
 Connection = psycopg.Connection[Any]
 
-_log = logging.getLogger("outbox.partitions")
 
 #: Maximum rows moved from the default partition to a new one. A range with more stays in the default partition.
 MOVED_ROWS: Final = 10_000
 #: Exponential backoff: initial delay, maximum after lock contention, and maximum after other failures.
 _FIRST_PAUSE_SECONDS, _LOCK_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 5.0, 30.0, 600.0
-_REMIND_SECONDS = 600.0
-#: Lock failures after which the log level becomes WARNING.
-_PATIENCE = 10
 _UNBOUNDED: Final = {"MINVALUE": -(1 << 63), "MAXVALUE": 1 << 63}
 
 
@@ -56,7 +52,7 @@ class _NeedsLock(Exception):
 
 
 @contextmanager
-def _brief(connection: Connection) -> Iterator[None]:
+def _short_transaction(connection: Connection) -> Iterator[None]:
     """Open a transaction for locks that block all writers.
 
     Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails.
@@ -70,7 +66,9 @@ def _brief(connection: Connection) -> Iterator[None]:
             connection.execute("SET LOCAL idle_in_transaction_session_timeout = '2s'")
             yield
     except psycopg.errors.IdleInTransactionSessionTimeout as error:
-        raise psycopg.OperationalError(f"PostgreSQL did not wait for this process: {one_line(error)}") from error
+        raise psycopg.OperationalError(
+            f"PostgreSQL terminated an idle maintenance transaction: {one_line(error)}"
+        ) from error
 
 
 class Partitions:
@@ -88,7 +86,7 @@ class Partitions:
         self.schema, self.table, self.column = schema, table, column
         self._unit, self._bound = unit, bound
         self._failures, self._due = 0, 0.0
-        self._told: dict[str, float] = {}
+        self._log = MaintenanceLog(schema, table)
 
     def present(self, connection: Connection) -> list[Partition]:
         """Return the attached partitions in ascending order."""
@@ -113,12 +111,12 @@ class Partitions:
     def _partition(self, schema: str, name: str, default: bool, plain: bool, bounds: list[str] | None) -> Partition:
         if bounds is None:
             return Partition(schema, name, 0, 0, default, False)
-        (low, low_exact), (high, high_exact) = map(self._read, bounds)
+        (low, low_exact), (high, high_exact) = map(self._parse_bound, bounds)
         high += not high_exact  # round a partial unit up
         ours = plain and low_exact and high_exact and name == self._name(low, high)
         return Partition(schema, name, low, high, default, ours)
 
-    def _read(self, bound: str) -> tuple[int, bool]:
+    def _parse_bound(self, bound: str) -> tuple[int, bool]:
         """Return the unit that contains `bound`, and whether the bound is the start of that unit."""
         if bound in _UNBOUNDED:
             return _UNBOUNDED[bound], True
@@ -128,9 +126,7 @@ class Partitions:
     def _name(self, low: int, high: int) -> str:
         return f"{self.table}_{low}_{high}"
 
-    # --- creating --- ------------------------------------------------------------------------------------------------
-
-    def make(self, connection: Connection, low: int, last: int, width: int, busy: int) -> int:
+    def create(self, connection: Connection, low: int, last: int, width: int, busy: int) -> int:
         """Create the missing partitions that start between `low` and `last`, and return the number created.
 
         Each is created in its own transaction, which also moves its rows out of the default partition, as PostgreSQL
@@ -152,38 +148,21 @@ class Partitions:
         present = self.present(connection)
         default = next((found for found in present if found.default), None)
         if default is None:
-            self._say(
-                logging.ERROR, "default_partition_missing",
-                "%s has no default partition: a row beyond the other ones is refused, and its transaction fails. Attach "
-                "what was detached (ALTER TABLE %s ATTACH PARTITION %s DEFAULT), or make one (CREATE TABLE %s PARTITION OF "
-                "%s DEFAULT)",
-                self._shown(), self._shown(), self._shown("default"), self._shown("default"), self._shown(),
-            )  # fmt: skip
+            self._log.default_missing()
         if time.monotonic() < self._due:
             return 0
-        made, failed, longest = 0, False, _LONGEST_PAUSE_SECONDS
+        created, failed, longest = 0, False, _LONGEST_PAUSE_SECONDS
         for start, end in _gaps(present, low, last, width):
             try:
-                if self._is_taken(connection, start, end):
+                if self._name_exists(connection, start, end):
                     continue
-                made += self._make(connection, default, start, end, start <= busy)
+                created += self._create_one(connection, default, start, end, start <= busy)
             except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected, _NeedsLock):
-                self._say(
-                    logging.WARNING if self._failures > _PATIENCE else logging.INFO, "partition_waits",
-                    "partition %s of %s waits for a writer or a long reader; its rows go to the default partition meanwhile. "
-                    "If it lasts, end the longest transactions (the doctor names them)",
-                    self._name(start, end), self._shown(),
-                )  # fmt: skip
+                self._log.blocked(self._name(start, end), self._failures)
                 failed, longest = True, _LOCK_PAUSE_SECONDS
                 break
             except psycopg.errors.QueryCanceled:
-                self._say(
-                    logging.WARNING, "partition_too_slow",
-                    "partition %s of %s cannot be attached within a second, for which writers wait: %s is too large to be "
-                    "looked through. Its rows go to the default partition meanwhile, nothing is lost. Let retention empty "
-                    "it and VACUUM FULL it, or attach the partition by hand when nobody writes",
-                    self._name(start, end), self._shown(), default.name if default else "the partition",
-                )  # fmt: skip
+                self._log.too_slow(self._name(start, end), default.name if default else "the partition")
                 failed = True
                 break
             except psycopg.errors.InsufficientPrivilege:
@@ -192,18 +171,15 @@ class Partitions:
                 if is_database_unavailable(error):
                     raise
                 failed = True
-                self._say(
-                    logging.WARNING, "partition_refused",
-                    "partition %s of %s cannot be made, its rows go to the default partition: %s. See what else is "
-                    "attached to %s",
-                    self._name(start, end), self._shown(), one_line(error), self._shown(),
-                )  # fmt: skip
-        self._failures = 0 if not failed else 1 if made else self._failures + 1
+                self._log.creation_failed(self._name(start, end), error)
+        self._failures = 0 if not failed else 1 if created else self._failures + 1
         if failed:
             self._due = time.monotonic() + min(_FIRST_PAUSE_SECONDS * 2 ** min(self._failures - 1, 10), longest)
-        return made
+        return created
 
-    def _is_taken(self, connection: Connection, low: int, high: int) -> bool:
+    make = create  # TRANSITION: use create
+
+    def _name_exists(self, connection: Connection, low: int, high: int) -> bool:
         """Whether another relation has the name that the partition would get."""
         name = self._name(low, high)
         row = connection.execute(
@@ -213,15 +189,10 @@ class Partitions:
         ).fetchone()
         if row is None or any(found.name == name for found in self.present(connection)):  # created concurrently
             return row is not None
-        self._say(
-            logging.WARNING, "partition_detached",
-            "%s.%s is there, but is no partition of %s with these bounds (it was detached, or is another relation): rows of "
-            "its range go to the default partition. Attach it again, move it to another schema, rename it or drop it",
-            self.schema, name, self._shown(),
-        )  # fmt: skip
+        self._log.name_conflict(name)
         return True
 
-    def _make(self, connection: Connection, default: Partition | None, low: int, high: int, busy: bool) -> bool:
+    def _create_one(self, connection: Connection, default: Partition | None, low: int, high: int, busy: bool) -> bool:
         """Create a table and attach it, which locks the default partition. Return whether it was created.
 
         If rows are being moved or written, take ACCESS EXCLUSIVE on the parent first. Otherwise a query blocked on the
@@ -229,10 +200,12 @@ class Partitions:
         would fail because its row no longer belongs in the default partition.
         """
         parts: dict[str, sql.Composable] = {
-            "parent": sql.Identifier(self.schema, self.table), "column": sql.Identifier(self.column),
+            "parent": sql.Identifier(self.schema, self.table),
+            "column": sql.Identifier(self.column),
             "child": sql.Identifier(self.schema, self._name(low, high)),
-            "low": sql.Literal(self._bound(low)), "high": sql.Literal(self._bound(high)),
-        }  # fmt: skip
+            "low": sql.Literal(self._bound(low)),
+            "high": sql.Literal(self._bound(high)),
+        }
         if default:
             parts["default"] = sql.Identifier(default.schema, default.name)
 
@@ -248,9 +221,9 @@ class Partitions:
             if row[0] > MOVED_ROWS:
                 return False
             busy = busy or row[0] > 0
-        with _brief(connection):
+        with _short_transaction(connection):
             connection.execute("SET LOCAL statement_timeout = '1s'")
-            if not self._alone(connection, "make"):
+            if not self._try_lock(connection, "make"):
                 return False
             present = self.present(connection)
             if any(found.low < high and low < found.high for found in present):
@@ -292,8 +265,6 @@ class Partitions:
         ).fetchone()
         return row[0] if row else None
 
-    # --- dropping ---
-
     def drop_oldest(self, connection: Connection, is_old: Callable[[Partition], bool]) -> str | None:
         """Drop the lowest managed partition that satisfies `is_old`, and return its name.
 
@@ -305,7 +276,7 @@ class Partitions:
             connection: Must be in autocommit mode.
 
         Raises:
-            psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: See `make`.
+            psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: See `create`.
         """
         parent = sql.Identifier(self.schema, self.table)
         try:
@@ -314,8 +285,8 @@ class Partitions:
                     continue
                 child = sql.Identifier(old.schema, old.name)
                 try:
-                    with _brief(connection):
-                        if not self._alone(connection, "drop"):
+                    with _short_transaction(connection):
+                        if not self._try_lock(connection, "drop"):
                             return None
                         connection.execute(sql.SQL("LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE").format(parent))
                         connection.execute(sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(child))
@@ -323,42 +294,26 @@ class Partitions:
                             return None
                         connection.execute(sql.SQL("DROP TABLE {}").format(child))
                 except psycopg.errors.DependentObjectsStillExist as error:
-                    self._say(
-                        logging.WARNING, "partition_kept",
-                        "partition %s of %s is old but cannot be dropped: %s. Drop what depends on it, or detach it",
-                        old.name, self._shown(), one_line(error),
-                    )  # fmt: skip
+                    self._log.drop_failed(old.name, error)
                     continue
                 return old.name
         except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected, psycopg.errors.UndefinedTable):
             pass
         return None
 
-    def _alone(self, connection: Connection, what: str) -> bool:
+    def _try_lock(self, connection: Connection, operation: str) -> bool:
         """Try to take a transaction-level advisory lock for the operation.
 
         Processes that fail skip the work, instead of queueing for table locks and blocking other queries.
         """
         row = connection.execute(
-            "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, 0))", (f"{what} {self.schema} {self.table}",)
+            "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, 0))", (f"{operation} {self.schema} {self.table}",)
         ).fetchone()
         return row is not None and bool(row[0])
 
     def default(self, connection: Connection) -> sql.Identifier | None:
         """The default partition, None if there is none."""
         return next((sql.Identifier(p.schema, p.name) for p in self.present(connection) if p.default), None)
-
-    # --- logging --- -------------------------------------------------------------------------------------------------
-
-    def _shown(self, suffix: str = "") -> str:
-        return f"{self.schema}.{self.table}_{suffix}" if suffix else f"{self.schema}.{self.table}"
-
-    def _say(self, level: int, action: str, message: str, *values: object) -> None:
-        """Log a message at most once per ten minutes per action."""
-        now = time.monotonic()
-        if now - self._told.get(action, -_REMIND_SECONDS) >= _REMIND_SECONDS:
-            self._told[action] = now
-            _log.log(level, message, *values, extra={"action": action, "table": self.table})
 
 
 def covered_until(present: Sequence[Partition], start: int) -> int:

@@ -15,10 +15,10 @@ from psycopg import sql
 from outbox.postgres.schema import COLUMNS, Branch
 from outbox.settings import check_role_prefix, check_schema
 
-Rights = Mapping[str, str]  #: comma-separated privileges by table
+Privileges = Mapping[str, str]  #: comma-separated privileges by table
 
 #: Privileges the relay needs to publish.
-PUBLISHING: Final[Rights] = {
+PUBLISHING: Final[Privileges] = {
     "outbox_schema_version": "SELECT",
     "outbox": "SELECT",
     "outbox_batch": "SELECT, INSERT",
@@ -28,7 +28,7 @@ PUBLISHING: Final[Rights] = {
     "outbox_pause": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: Additional privileges for retention, dropping a group, and a restore into another cluster.
-UPKEEP: Final[Rights] = {
+MAINTENANCE: Final[Privileges] = {
     "outbox": "UPDATE",
     "outbox_default": "SELECT, UPDATE, DELETE",
     "outbox_batch": "DELETE",
@@ -50,18 +50,18 @@ class Role:
     """
 
     task: str
-    rights: Rights = field(default_factory=dict)
+    rights: Privileges = field(default_factory=dict)
     owns: str | None = None
     triggers: str | None = None
     sees_sessions: bool = False
 
 
-def both(first: Rights, second: Rights) -> Rights:
+def merge_privileges(first: Privileges, second: Privileges) -> Privileges:
     """Merge two privilege mappings."""
     return {table: ", ".join(filter(None, (first.get(table), second.get(table)))) for table in {**first, **second}}
 
 
-_READING: Final[Rights] = dict.fromkeys((*PUBLISHING, "outbox_default", "outbox_events"), "SELECT")
+_READING: Final[Privileges] = dict.fromkeys((*PUBLISHING, "outbox_default", "outbox_events"), "SELECT")
 #: INSERT is limited to these columns, because a forged transaction ID or position would mislead the relay. SELECT is
 #: needed because `outbox_record` returns the ID.
 _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
@@ -70,14 +70,19 @@ _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
 ROLES: Final[Mapping[str, Role]] = {
     "writer": Role("records events", {"outbox": _RECORDING}),
     "relay": Role(
-        "runs `outbox relay`", both(PUBLISHING, UPKEEP), owns="outbox", triggers="outbox_rules", sees_sessions=True
-    ),
-    "operator": Role(
-        "replays, drops groups, begins epochs", both(_READING, {"outbox_group": "DELETE", "outbox_epoch": "INSERT"}),
+        "runs `outbox relay`",
+        merge_privileges(PUBLISHING, MAINTENANCE),
+        owns="outbox",
+        triggers="outbox_rules",
         sees_sessions=True,
     ),
-    "monitor": Role("looks, payloads included, and changes nothing", _READING, sees_sessions=True),
-}  # fmt: skip
+    "operator": Role(
+        "replays events, drops consumer groups and starts epochs",
+        merge_privileges(_READING, {"outbox_group": "DELETE", "outbox_epoch": "INSERT"}),
+        sees_sessions=True,
+    ),
+    "monitor": Role("has read-only access, including payloads", _READING, sees_sessions=True),
+}
 
 
 def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", prefix: str = "outbox") -> str:
@@ -95,49 +100,52 @@ def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", pr
     check_role_prefix(prefix)
     known = {table for role in roles.values() for table in role.rights}
     lines = [
-        f"-- Roles for the tables of {branch} in schema {schema}. They cannot log in; give them to those who can:",
+        f"-- Roles for the {branch} tables in schema {schema}. They cannot log in; grant them to login roles:",
         f"--   CREATE ROLE shop LOGIN PASSWORD '...' IN ROLE {prefix}_{next(iter(roles))};",
-        f"-- Run it again after every `{branch} migrate`. On these tables the roles have what is granted here and nothing else.",
+        f"-- Rerun after every `{branch} migrate`. It revokes the roles' other privileges on these tables.",
         "BEGIN;",
         "SET LOCAL lock_timeout = '300ms';",
     ]
     for name, role in roles.items():
-        who, owned = f"{prefix}_{name}", {role.owns, f"{role.owns}_default"}
+        grantee, owned = f"{prefix}_{name}", {role.owns, f"{role.owns}_default"}
         lines += [
             "",
-            f"-- {who}: {role.task}",
+            f"-- {grantee}: {role.task}",
             # CREATE ROLE has no IF NOT EXISTS, and the script may be running concurrently in another database.
-            _block(f"CREATE ROLE {who}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
-            f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {who};",
+            _block(f"CREATE ROLE {grantee}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
+            f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {grantee};",
         ]
         if role.owns:
-            lines.append(_block(_OWNING.format(table=_name(schema, role.owns), who=who)))
+            lines.append(_block(_TRANSFER_OWNERSHIP.format(table=_name(schema, role.owns), grantee=grantee)))
         if role.triggers:
-            lines.append(f"GRANT EXECUTE ON FUNCTION {_name(schema, role.triggers)} TO {who};")
-        lines.append(f"REVOKE ALL ON {', '.join(_name(schema, table) for table in sorted(known - owned))} FROM {who};")
+            lines.append(f"GRANT EXECUTE ON FUNCTION {_name(schema, role.triggers)} TO {grantee};")
+        lines.append(
+            f"REVOKE ALL ON {', '.join(_name(schema, table) for table in sorted(known - owned))} FROM {grantee};"
+        )
         granted: dict[str, list[str]] = {}
         for table, rights in role.rights.items():
             if table not in owned:
                 granted.setdefault(rights, []).append(_name(schema, table))
-        lines += [f"GRANT {rights} ON {', '.join(tables)} TO {who};" for rights, tables in granted.items()]
+        lines += [f"GRANT {rights} ON {', '.join(tables)} TO {grantee};" for rights, tables in granted.items()]
         if role.sees_sessions:
-            lines.append(_block(_SEEING.format(who=who)))
+            lines.append(_block(_GRANT_STATISTICS.format(grantee=grantee)))
     return "\n".join([*lines, "", "COMMIT;", ""])
 
 
 #: Grants the role to the previous owner, so that it can still migrate. Partitions with other owners are unchanged.
-_OWNING: Final = """
-    IF (SELECT relowner FROM pg_class WHERE oid = '{table}'::regclass) <> '{who}'::regrole THEN
-        EXECUTE (SELECT format('GRANT {who} TO %s', relowner::regrole) FROM pg_class WHERE oid = '{table}'::regclass);
-        EXECUTE (SELECT string_agg(format('ALTER TABLE %s OWNER TO {who}', part.oid::regclass), '; ')
+_TRANSFER_OWNERSHIP: Final = """
+    IF (SELECT relowner FROM pg_class WHERE oid = '{table}'::regclass) <> '{grantee}'::regrole THEN
+        EXECUTE (SELECT format('GRANT {grantee} TO %s', relowner::regrole)
+                 FROM pg_class WHERE oid = '{table}'::regclass);
+        EXECUTE (SELECT string_agg(format('ALTER TABLE %s OWNER TO {grantee}', part.oid::regclass), '; ')
                  FROM pg_class parent, pg_class part
                  WHERE parent.oid = '{table}'::regclass AND part.relowner = parent.relowner AND (part.oid = parent.oid
                      OR part.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = parent.oid)));
     END IF;"""
-_SEEING: Final = """
-    GRANT pg_read_all_stats TO {who};
+_GRANT_STATISTICS: Final = """
+    GRANT pg_read_all_stats TO {grantee};
     EXCEPTION WHEN insufficient_privilege THEN
-        RAISE WARNING 'only a superuser grants pg_read_all_stats: {who} does not see how long transactions are open';"""
+        RAISE WARNING 'granting pg_read_all_stats requires a superuser: {grantee} cannot see transaction ages';"""
 
 
 def _name(*parts: str) -> str:
@@ -150,3 +158,8 @@ def _block(body: str) -> str:
     while f"${tag}$" in body:
         tag += "_"
     return f"DO ${tag}$ BEGIN {body} END ${tag}$;"
+
+
+UPKEEP = MAINTENANCE  # TRANSITION: use MAINTENANCE
+both = merge_privileges  # TRANSITION: use merge_privileges
+Rights = Privileges  # TRANSITION: use Privileges

@@ -61,10 +61,10 @@ class RedisAddress:
         members = tuple(_member(host, _PORTS[kind]) for host in hosts.split(","))
         if kind == "cluster":
             if path not in ("", "/", "/0") or options.pop("db", 0):
-                raise ValueError("a cluster has no databases but 0 (redis+cluster://host:port,host:port)")
+                raise ValueError("a cluster supports only database 0 (redis+cluster://host:port,host:port)")
             return cls("cluster", options, members)._checked()
         if not (named := re.fullmatch(r"/([^/]+)(?:/(\d*))?", path)):
-            raise ValueError("does not name the service, or not well (redis+sentinel://host:port,host:port/service/0)")
+            raise ValueError("has a missing or invalid service name (redis+sentinel://host:port,host:port/service/0)")
         options.setdefault("db", int(named[2] or 0))
         login = {name.removeprefix("sentinel_"): options.pop(name) for name in _TO_SENTINELS if name in options}
         tls = {name: value for name, value in options.items() if name.startswith("ssl_") or name == "connection_class"}
@@ -79,11 +79,11 @@ class RedisAddress:
                 pool = ConnectionPool(**options)
                 pool.connection_class(**pool.connection_kwargs)
             except Exception:  # the class depends on the redis-py version
-                raise ValueError("has an option that redis-py does not take, or a value that is none of it") from None
+                raise ValueError("has an option that redis-py does not support, or an invalid option value") from None
         return self
 
 
-_FORMS = "is not a Redis address (redis://host:port/0; rediss://, unix://, redis+cluster://, redis+sentinel://)"
+_FORMS = "is not a Redis URL (redis://host:port/0; rediss://, unix://, redis+cluster://, redis+sentinel://)"
 
 
 def _member(text: str, port: int) -> Host:

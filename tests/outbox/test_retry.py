@@ -76,5 +76,5 @@ def test_who_is_stopped_in_an_outage_does_not_say_that_he_goes_on(caplog: pytest
             partial(call, stopping, stops=stops), worth_retrying=lambda _: True, longest_pause_seconds=1.0, stopping=stopping,
             failed=lambda _: None, log=logging.getLogger("test"), who="test",
         )  # fmt: skip
-        said = [record.getMessage() for record in caplog.records]
-        assert ["waits" in said[0], any("goes on" in line for line in said)] == [True, not stops]
+        actions = [vars(record)["action"] for record in caplog.records]
+        assert actions == (["test_waits"] if stops else ["test_waits", "test_goes_on"])

@@ -141,7 +141,7 @@ def test_two_servers_never_share_a_directory(
 ) -> None:
     first = own_server(data_dir=open_dir)
     put(first, "first")
-    monkeypatch.setattr(embedded, "_SECONDS", 0.1)
+    monkeypatch.setattr(embedded.server, "_TIMEOUT_SECONDS", 0.1)
     with pytest.raises(EmbeddedServerError, match="another server still runs"):
         own_server(data_dir=open_dir)
     assert get(first) == "first"
@@ -187,7 +187,7 @@ def test_a_paused_server_ends_in_good_order(own_server: OwnServer, monkeypatch: 
     server = own_server()
     process = server._process
     server.pause()
-    monkeypatch.setattr(embedded, "_SECONDS", 10)
+    monkeypatch.setattr(embedded.server, "_TIMEOUT_SECONDS", 10)
     server.stop()
     assert process.returncode == 0
     assert not can_connect(server)
@@ -231,7 +231,7 @@ def test_a_starter_killed_leaves_nothing(kind: str, state: str) -> None:
     with run_starter(code) as starter:
         pid, directory, forked = starter.stdout.readline().split()
         try:
-            processes = [int(pid), *embedded._children(int(pid))]
+            processes = [int(pid), *embedded.system.child_pids(int(pid))]
             assert all(map(is_alive, processes))
             starter.kill()
             eventually(lambda: not any(map(is_alive, processes)), 20, "the server is gone")
@@ -272,8 +272,8 @@ def test_every_server_has_a_port_of_its_own(own_server: OwnServer) -> None:
 
 def test_a_port_taken_meanwhile_is_given_up(own_server: OwnServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
-        ports = iter([taken.getsockname()[1], embedded._free_port()])
-        monkeypatch.setattr(embedded, "_free_port", lambda: next(ports))
+        ports = iter([taken.getsockname()[1], embedded.system.random_free_port()])
+        monkeypatch.setattr(embedded.server, "random_free_port", lambda: next(ports))
         server = own_server()
         assert server.port != taken.getsockname()[1]
         assert can_connect(server)
@@ -353,8 +353,9 @@ def copied_wheels(open_dir: Path) -> Iterator[Path]:
     folder = open_dir / "home" / "site"
     folder.mkdir(parents=True)
     version = f"0+test.{secrets.token_hex(4)}"
-    shutil.copy(embedded.__file__, folder)
-    for wheel in (embedded._POSTGRES, embedded._VALKEY):
+    shutil.copytree(Path(embedded.__file__).parent, folder / "outbox" / "embedded")
+    (folder / "outbox" / "__init__.py").touch()
+    for wheel in (embedded.binaries.POSTGRES_WHEEL, embedded.binaries.VALKEY_WHEEL):
         source, _ = wheel.locate()
         for part in wheel.parts:
             if (source / part).exists():
@@ -374,7 +375,7 @@ def modes(folder: Path) -> dict[Path, int]:
 
 def start_from(folder: Path, python: str, kind: str, **options: Any) -> subprocess.Popen[str]:
     """A Python that starts a server of the copied wheels, and prints the path of the program that runs."""
-    code = f"import embedded\nwith embedded.{kind}() as server: print(server._program)"
+    code = f"from outbox import embedded\nwith embedded.{kind}() as server: print(server._program)"
     return subprocess.Popen(
         [python, "-B", "-c", code],
         env={"PATH": os.environ["PATH"], "PYTHONPATH": str(folder), "HOME": str(folder.parent)},
@@ -398,7 +399,7 @@ def test_root_with_a_private_home_changes_no_mode(copied_wheels: Path) -> None:
 
 
 def test_a_wheel_without_exec_bits_runs_from_a_copy(copied_wheels: Path) -> None:
-    program = next(copied_wheels.glob(embedded._VALKEY.pattern))
+    program = next(copied_wheels.glob(embedded.binaries.VALKEY_WHEEL.pattern))
     program.chmod(0o644)
     before = modes(copied_wheels)
     starter = start_from(copied_wheels, sys.executable, "ValkeyServer")
@@ -432,9 +433,9 @@ def test_a_cache_that_others_can_write_is_refused(open_dir: Path) -> None:
     folder, link = open_dir / "folder", open_dir / "link"
     folder.mkdir(mode=0o755)
     link.symlink_to(folder)
-    embedded._check_ours(folder)
+    embedded.binaries._check_ownership(folder)
     with pytest.raises(EmbeddedServerError, match="only this user can write"):
-        embedded._check_ours(link)
+        embedded.binaries._check_ownership(link)
     folder.chmod(0o775)
     with pytest.raises(EmbeddedServerError, match="only this user can write"):
-        embedded._check_ours(folder)
+        embedded.binaries._check_ownership(folder)

@@ -30,8 +30,8 @@ from outbox.envelope import (
     Job,
     check_topic,
     decode,
-    decode_alike,
     decode_json,
+    decode_uniform,
     encode_json,
     is_json,
     wire,
@@ -115,15 +115,15 @@ REFUSALS = [
     ("content_type", {"payload": b"x", "content_type": "a\nb"}, "media type"),
     ("content_type", {"payload": b"x", "content_type": ""}, "media type"),
     ("content_type", {"payload": b"x", "content_type": "é/x"}, "media type"),
-    ("content_type", {"payload": {}, "content_type": "text/plain"}, "bytes payload"),
+    ("content_type", {"payload": {}, "content_type": "text/plain"}, "bytes"),
     ("content_type", {"payload": {}, "content_type": 1}, "media type"),
-    ("payload", {"payload": b"{", "content_type": JSON}, "not the JSON"),
-    ("payload", {"payload": b"\xff", "content_type": "application/vnd.x+json"}, "not the JSON"),
-    ("payload", {"payload": b"NaN", "content_type": JSON}, "not the JSON"),
+    ("payload", {"payload": b"{", "content_type": JSON}, "valid JSON"),
+    ("payload", {"payload": b"\xff", "content_type": "application/vnd.x+json"}, "valid JSON"),
+    ("payload", {"payload": b"NaN", "content_type": JSON}, "valid JSON"),
     ("payload", {"payload": b"[-1e400]", "content_type": JSON}, "a number is too large for a float"),
-    ("payload", {"payload": b"[" * 100_000 + b"]" * 100_000, "content_type": JSON}, "not the JSON"),
-    ("payload", {"payload": object()}, "no JSON form"),
-    ("payload.a[1]", {"payload": {"a": [1, {2}]}}, "no JSON form"),
+    ("payload", {"payload": b"[" * 100_000 + b"]" * 100_000, "content_type": JSON}, "valid JSON"),
+    ("payload", {"payload": object()}, "JSON"),
+    ("payload.a[1]", {"payload": {"a": [1, {2}]}}, "JSON"),
     ("payload.a", {"payload": {"a": b"x"}}, "bytes"),
     ("payload.a", {"payload": {"a": {1: 2}}}, "keys must be strings"),
     ("payload.a", {"payload": {"a": time(1, 2)}}, "naive time"),
@@ -547,7 +547,7 @@ def test_o_63_one_odd_entry_among_others_is_what_it_would_be_alone(name: bytes, 
 @pytest.mark.parametrize("more", [{}, {"key": "k", "version": 3}, {"source": "/s", "headers": {"traceparent": "00"}}])
 def test_usual_events_are_read_column_by_column(more: dict[str, Any]) -> None:
     """Or it is slow, and nobody notices."""
-    found = decode_alike("payments", [entry(event(**more)), entry(event(**more))])
+    found = decode_uniform("payments", [entry(event(**more)), entry(event(**more))])
     assert found
     assert found[0].headers is not found[1].headers
 
@@ -620,15 +620,15 @@ def test_a_pause_counts_from_now() -> None:
         ("queue", {"queue": "x" * 101}, "must match"),
         ("queue", {"queue": None}, "must match"),
         ("run_at", {"run_at": NAIVE}, "time zone"),
-        ("run_at", {"run_at": date(2026, 1, 1)}, "must be a datetime or a timedelta, is date"),
-        ("run_at", {"run_at": 5}, "must be a datetime or a timedelta, is int"),
-        ("run_at", {"run_at": timedelta(seconds=-1)}, "must not lie before now"),
+        ("run_at", {"run_at": date(2026, 1, 1)}, "must be a datetime or a timedelta, got date"),
+        ("run_at", {"run_at": 5}, "must be a datetime or a timedelta, got int"),
+        ("run_at", {"run_at": timedelta(seconds=-1)}, "negative"),
         ("run_at", {"run_at": timedelta.max}, "between the years 1 and 9999"),
         ("run_at", {"run_at": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, "between the years"),
         ("priority", {"priority": "urgent"}, "must be high, normal or low"),
         ("priority", {"priority": ["high"]}, "must be high, normal or low"),
         ("lifo", {"lifo": 1}, "must be True or False"),
-        ("headers.runat", {"headers": {"runat": "2026"}}, "outbox.Job has a field"),
+        ("headers.runat", {"headers": {"runat": "2026"}}, "outbox.Job"),
         ("payload", {"payload": math.nan}, "nan"),
     ],
 )

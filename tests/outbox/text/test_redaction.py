@@ -100,10 +100,10 @@ def test_other_texts_stay_as_they_are(text: str) -> None:
 
 def test_long_texts_take_no_long_time() -> None:
     remember(PASSWORD)
-    started = time.monotonic()
+    started = time.thread_time()
     for part in ("://a:", "password='", "password=", "password", "'", "\\", "://", "S3cr3t!", " ", "%"):
         redact(part * 20_000)
-    assert time.monotonic() - started < 5
+    assert time.thread_time() - started < 5
 
 
 def test_o_95_libraries_errors_and_reprs_that_quote_a_login() -> None:

@@ -175,7 +175,7 @@ async def test_an_id_without_an_instant_gets_the_time_of_recording(doing: Doing,
 async def test_two_events_of_one_id_are_refused_in_one_call(doing: Doing, url: str) -> None:
     """Consumers would take the second for the first again, and it would be lost without a word."""
     one = event(1)
-    with pytest.raises(InvalidEvent, match=f"id: two events of one call have {one.id}") as refused:
+    with pytest.raises(InvalidEvent, match=f"id: {one.id}") as refused:
         await doing.record(one, event(2), event(3, id=one.id))
     assert refused.value.field == "id"
     await doing.record(one)
@@ -188,7 +188,7 @@ async def test_a_refusal_leaves_the_transaction_usable(doing: Doing, url: str) -
     await doing.execute(CREDIT.format(50))
     with pytest.raises(InvalidEvent, match="payload: has 101 bytes, more than the limit of 100"):
         await doing.record(event(), event(payload="x" * 99), writer=Writer(max_payload_bytes=100))
-    with pytest.raises(InvalidEvent, match="events: at most 1000 in one call, are 1001"):
+    with pytest.raises(InvalidEvent, match="events: .*1000.*1001"):
         await doing.record(*[event()] * 1001)
     with pytest.raises(TypeError, match="record takes Events"):
         await doing.record({"topic": "payments"})  # type: ignore[arg-type]  # what is tested
@@ -649,12 +649,12 @@ def test_tables_that_are_not_migrated_are_named_with_what_to_run(url: str, kind:
     if missing == "the tables":
         with psycopg.connect(url) as connection:
             connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS {}").format(sql.Identifier(name)))
-    told = rf"schema '{name}' has no outbox tables; run: outbox migrate --schema '{name}'"
+    expected = rf"schema '{name}' has no outbox tables; run: outbox migrate --schema '{name}'"
     writer = Writer(schema=name)
 
     async def run() -> BaseException | None:
         async with opened_async(kind, url) as handle:
-            with pytest.raises(SchemaError, match=told) as refused:
+            with pytest.raises(SchemaError, match=expected) as refused:
                 await writer.record_async(handle, event())
         return refused.value.__cause__
 
@@ -662,7 +662,7 @@ def test_tables_that_are_not_migrated_are_named_with_what_to_run(url: str, kind:
     if kind in ASYNC:
         cause = asyncio.run(run())
     else:
-        with opened(kind, url) as handle, pytest.raises(SchemaError, match=told) as refused:
+        with opened(kind, url) as handle, pytest.raises(SchemaError, match=expected) as refused:
             writer.record(handle, event())
         cause = refused.value.__cause__
     assert getattr(cause, "orig", cause).sqlstate == "42P01"

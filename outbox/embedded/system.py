@@ -1,0 +1,78 @@
+"""Accounts, processes, temporary directories and ports."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import secrets
+import socket
+import subprocess
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from outbox.embedded.errors import EmbeddedServerError
+
+HOST = "127.0.0.1"
+_PORTS = range(20_000, 32_000)  # below the ephemeral range, so that the port is still free on restart
+
+Account = tuple[int, int]  # user and group id
+
+
+def postgres_account() -> Account | None:
+    if os.geteuid() != 0:
+        return None
+    nobody = pwd.getpwnam("nobody")
+    return nobody.pw_uid, nobody.pw_gid
+
+
+def as_account(account: Account | None) -> dict[str, Any]:
+    """Return `subprocess` arguments that run a program as the account, in the C locale."""
+    identity = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
+    return {"env": {**os.environ, "LC_ALL": "C"}, **identity}
+
+
+def succeeds(command: list[str], account: Account | None) -> bool:
+    with suppress(OSError):
+        return subprocess.run(command, **as_account(account), cwd="/", capture_output=True).returncode == 0
+    return False
+
+
+def temporary_dir(account: Account | None) -> Path:
+    """Create a temporary directory that the account can access."""
+    for base in (tempfile.gettempdir(), "/tmp", "/var/tmp"):
+        if succeeds(["/bin/sh", "-c", 'test -x "$1"', "sh", base], account):
+            folder = Path(tempfile.mkdtemp(prefix="outbox-", dir=base))
+            folder.chmod(0o711 if account else 0o700)
+            return folder
+    raise EmbeddedServerError("the server's account cannot access any temporary directory")
+
+
+def child_pids(pid: int) -> list[int]:
+    if listings := list(Path(f"/proc/{pid}/task").glob("*/children")):
+        return [int(child) for listing in listings for child in listing.read_text().split()]
+    table = subprocess.run(["ps", "-A", "-o", "pid=,ppid="], capture_output=True, text=True).stdout.split()
+    return [int(child) for child, parent in zip(table[::2], table[1::2], strict=True) if int(parent) == pid]
+
+
+def is_port_free(port: int) -> bool:
+    with socket.socket() as probe, suppress(OSError):
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((HOST, port))
+        return True
+    return False
+
+
+def free_port(preferred: int, data_dir: Path | None = None) -> int:
+    """Return the port last used with `data_dir`, or else `preferred`. If it is taken, return any free port."""
+    if data_dir is not None:
+        with suppress(OSError, ValueError):  # the file is missing or incomplete
+            preferred = int((data_dir / "port").read_text())
+    return preferred if is_port_free(preferred) else random_free_port()
+
+
+def random_free_port() -> int:
+    while not is_port_free(port := secrets.choice(_PORTS)):
+        pass
+    return port

@@ -1,0 +1,91 @@
+"""Event types and the wire format. Producers record an `Event` or `Job`; consumers receive an `Envelope`.
+
+On the wire, an event is a flat list of fields named as in CloudEvents 1.0 (https://github.com/cloudevents/spec), so
+other languages can read a stream without this library. Absent and default values are omitted:
+
+| field | meaning | when absent |
+|---|---|---|
+| ``data`` | payload bytes, as the producer encoded them | (required) |
+| ``id`` | event ID, a UUID in canonical form | (required) |
+| ``type`` | event type | (required) |
+| ``subject`` | key: the entity that the event concerns, and the unit of ordering | no key |
+| ``version`` | version of the key's entity, a decimal integer | no version |
+| ``datacontenttype`` | media type of ``data`` | ``application/json`` |
+| ``time`` | time of occurrence, RFC 3339 | the timestamp in a UUIDv7 ID |
+| ``source`` | the producer, a URI reference | no source |
+| ``batch`` | batch number and token prefix, on the batch's last entry in a stream | not the last entry |
+| (other) | headers: CloudEvents extension attributes | no headers |
+
+On queues (topics that begin with ``queue/``), three headers are reserved for `Job`: ``runat`` (the scheduled time, RFC
+3339 in UTC with microseconds; default: immediately), ``priority`` (``high`` or ``low``; default: normal) and ``lifo``
+(``1``; default: first in, first out).
+
+No I/O here, and no third-party types other than msgspec's.
+
+Modules:
+
+- `events`: The `Event`, `Job` and `Envelope` types.
+- `validation`: Limits and validation rules for event fields.
+- `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
+- `wire_encoding`: Conversion of outbox rows to stream entries.
+- `wire_decoding`: Conversion of stream entries to envelopes.
+"""
+
+from outbox.envelope.events import Envelope, Event, Job, uuid7
+from outbox.envelope.payload import decode_json, encode_json
+from outbox.envelope.validation import (
+    DEFAULT_MAX_PAYLOAD_BYTES,
+    JSON,
+    LIFO,
+    MAX_HEADER_BYTES,
+    MAX_HEADERS,
+    MAX_NAME,
+    MAX_VERSION,
+    PRIORITY,
+    QUEUE_PREFIX,
+    RESERVED,
+    RUN_AT,
+    TOPIC_PATTERN,
+    Priority,
+    check_queue,
+    check_topic,
+    is_json,
+    is_queue,
+    rfc3339,
+)
+from outbox.envelope.wire_decoding import decode, decode_uniform
+from outbox.envelope.wire_encoding import ROW, Run, wire
+
+__all__ = [
+    "DEFAULT_MAX_PAYLOAD_BYTES",
+    "JSON",
+    "LIFO",
+    "MAX_HEADERS",
+    "MAX_HEADER_BYTES",
+    "MAX_NAME",
+    "MAX_VERSION",
+    "PRIORITY",
+    "QUEUE_PREFIX",
+    "RESERVED",
+    "ROW",
+    "RUN_AT",
+    "TOPIC_PATTERN",
+    "Envelope",
+    "Event",
+    "Job",
+    "Priority",
+    "Run",
+    "check_queue",
+    "check_topic",
+    "decode",
+    "decode_json",
+    "decode_uniform",
+    "encode_json",
+    "is_json",
+    "is_queue",
+    "rfc3339",
+    "uuid7",
+    "wire",
+]
+
+decode_alike = decode_uniform  # TRANSITION: use decode_uniform

@@ -1,0 +1,156 @@
+"""Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import json
+import math
+import uuid
+from collections.abc import Mapping
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from outbox.envelope import pydantic_json
+from outbox.envelope.validation import (
+    short_repr,
+)
+from outbox.errors import InvalidEvent
+
+#: A tuple, because building `a | b` for every event costs more than the `isinstance` call.
+BYTES_TYPES = (bytes, bytearray, memoryview)
+
+
+def encode_json(payload: Any, name: str = "payload") -> bytes:
+    """Encode a value losslessly as compact UTF-8 JSON. `name` is the root of error paths.
+
+    Raises:
+        InvalidEvent: A value has no exact JSON form. The error names its path (``payload.items[2]``).
+    """
+    return _ENCODER.encode(_to_json(payload, name, 0))
+
+
+_ENCODER: Final = msgspec.json.Encoder()
+
+
+def decode_json(data: bytes) -> Any:
+    """Decode strict UTF-8 JSON, rejecting NaN, Infinity and float overflow (1e400). Integers are exact.
+
+    Raises:
+        ValueError: The data is not valid JSON.
+    """
+    try:
+        return FAST_DECODER.decode(data)
+    except (msgspec.MsgspecError, RecursionError):  # json accepts lone surrogates and explains other errors
+        return _FALLBACK_DECODER.decode(data.decode())
+
+
+def _reject_constant(name: str) -> None:
+    raise ValueError(f"{name} is not JSON")
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if math.isinf(number):
+        raise ValueError("a number is too large for a float; write it as a string")
+    return number
+
+
+FAST_DECODER: Final = msgspec.json.Decoder()
+_FALLBACK_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_finite)
+
+
+_MAX_DEPTH = 64
+_MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading them is 4,300
+#: Types that msgspec passes through, so that `_to_json` validates them and reports their path.
+_LEAVES = (Decimal, datetime, date, time, uuid.UUID, bytes, bytearray, memoryview)
+
+
+def _to_json(value: Any, path: str, depth: int) -> Any:
+    """Convert to JSON types, or raise InvalidEvent with the path of a value that has no exact JSON form."""
+    kind = type(value)
+    if kind is str:
+        if value.isascii():
+            return value
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise InvalidEvent(path, "has a lone surrogate, which UTF-8 cannot hold") from None
+        return value
+    if kind is bool or value is None:
+        return value
+    if isinstance(value, int) and not isinstance(value, enum.Enum):
+        if value.bit_length() > _MAX_INTEGER_BITS:
+            raise InvalidEvent(path, "has more than 4,000 digits, which exceeds the limit for parsing integers")
+        return int(value)
+    if kind is float:
+        if not math.isfinite(value):
+            raise InvalidEvent(path, f"is {value}, which JSON cannot hold")
+        return value
+    if depth > _MAX_DEPTH:
+        raise InvalidEvent(path, f"is nested deeper than {_MAX_DEPTH}")
+    if kind is not dict and kind is not list and pydantic_json.is_pydantic(kind):
+        return _pydantic_to_json(value, path, depth)
+    if isinstance(value, Mapping):
+        plain: dict[str, Any] = {}
+        for key, item in value.items():
+            if (
+                type(key) is str
+                and key.isascii()
+                and ((type(item) is int and item.bit_length() < 64) or (type(item) is str and item.isascii()))
+            ):
+                plain[key] = item  # fast path: building the error path would dominate the cost
+                continue
+            if not isinstance(key, str):
+                raise InvalidEvent(path, f"has the key {short_repr(key)}; keys must be strings")
+            name = _to_json(str.__str__(key), f"{path}.<key>", depth)
+            plain[name] = _to_json(item, f"{path}.{key}", depth + 1)
+        return plain
+    if isinstance(value, list | tuple):
+        return [_to_json(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(value)]
+    if isinstance(value, enum.Enum):
+        return _to_json(value.value, path, depth + 1)
+    if isinstance(value, str):
+        return _to_json(str.__str__(value), path, depth + 1)
+    if isinstance(value, float):
+        return _to_json(float(value), path, depth + 1)
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            raise InvalidEvent(path, f"is {value}, which JSON cannot hold")
+        return str(value)
+    if isinstance(value, datetime):
+        if value.tzinfo is None or value.utcoffset() is None:
+            raise InvalidEvent(path, "is a naive datetime; give it a time zone")
+        return value.isoformat()
+    if isinstance(value, time) and value.tzinfo is None:
+        raise InvalidEvent(path, "is a naive time; give it a time zone")
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, uuid.UUID):
+        return str(value)
+    if isinstance(value, BYTES_TYPES):
+        raise InvalidEvent(path, "is bytes, which JSON cannot hold; make the whole payload bytes with a content_type")
+    if isinstance(value, msgspec.Struct):
+        try:
+            value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth))
+            fields = msgspec.to_builtins(value, builtin_types=_LEAVES)
+        except InvalidEvent:
+            raise
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidEvent(path, f"has no JSON form: {error}") from None
+        return _to_json(fields, path, depth + 1)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
+        return _to_json(fields, path, depth + 1)
+    if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # imitates a pydantic model
+        return _to_json(value.model_dump(by_alias=True), path, depth + 1)
+    raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
+
+
+def _pydantic_to_json(value: Any, path: str, depth: int) -> Any:
+    plain = partial(_to_json, path=path, depth=depth + 1)
+    return plain(pydantic_json.dump(value, path, fallback=plain))

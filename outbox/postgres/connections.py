@@ -1,0 +1,136 @@
+"""PostgreSQL connections, response timeouts and the server version check."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from outbox.errors import SettingsError
+from outbox.postgres.poolers import (
+    is_pooled,
+)
+from outbox.settings import database_address
+
+if TYPE_CHECKING:
+    import sqlalchemy
+
+_PREPARE_THRESHOLD: Final = 5
+#: Total connection timeout for all hosts in a URL.
+_CONNECT_SECONDS: Final = 10
+#: Detect a dead server within a minute. The URL can override these options.
+_KEEPALIVE_OPTIONS: dict[str, Any] = {
+    "keepalives_idle": 15,
+    "keepalives_interval": 5,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 30_000,
+}
+
+
+def connect(
+    url: str, application: str, prepare_threshold: int | Literal["direct"] | None = None, **options: Any
+) -> psycopg.Connection[Any]:
+    """Open a psycopg connection that also works through a transaction pooler.
+
+    Args:
+        url: See `outbox.settings.database_address`.
+        application: The ``application_name`` in ``pg_stat_activity``.
+        prepare_threshold: Executions before a statement is prepared, or None for never. ``direct`` uses psycopg's
+            default of 5, but never prepares through a pooler.
+    """
+    address = database_address(url)
+    given = conninfo_to_dict(address)
+    # Divide the timeout among the hosts, to reach a new primary before the caller appears stalled.
+    hosts = str(given.get("host") or given.get("hostaddr") or "").count(",") + 1
+    defaults: dict[str, Any] = {"connect_timeout": max(2, _CONNECT_SECONDS // hosts)} | _KEEPALIVE_OPTIONS
+    defaults = {name: value for name, value in defaults.items() if name not in given}
+    direct = prepare_threshold == "direct"
+    defaults |= {"application_name": application, "prepare_threshold": None if direct else prepare_threshold}
+    connection = psycopg.connect(address, **(defaults | options))
+    if direct:
+        try:
+            before, connection.autocommit = connection.autocommit, True
+            connection.prepare_threshold = None if is_pooled(connection) else _PREPARE_THRESHOLD
+            connection.autocommit = before
+        except BaseException:
+            connection.close()
+            raise
+    return connection
+
+
+@contextmanager
+def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
+    """Abort the connection if the block takes longer than `seconds`.
+
+    A frozen server keeps its connections open, so neither server-side nor TCP timeouts fire.
+
+    Raises:
+        psycopg.OperationalError: The block timed out. The connection is closed.
+    """
+    guard, timed_out, done = threading.Lock(), False, False
+
+    def abort() -> None:
+        nonlocal timed_out
+        with guard:
+            if not done:
+                timed_out = True
+                with socket.socket(fileno=os.dup(connection.fileno())) as line:
+                    line.shutdown(socket.SHUT_RDWR)
+
+    timer = threading.Timer(seconds, abort)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    except psycopg.Error as error:
+        if timed_out:
+            connection.close()
+            raise psycopg.OperationalError(
+                f"PostgreSQL did not respond within {seconds:g} s; it is hung or overloaded"
+            ) from error
+        raise
+    finally:
+        with guard:
+            done = True
+        timer.cancel()
+
+
+def engine(
+    url: str, application: str, connection: Mapping[str, Any] = MappingProxyType({}), **options: Any
+) -> sqlalchemy.Engine:
+    """Create an engine that calls `connect` with the options in `connection`. Errors and logs omit parameters."""
+    import sqlalchemy
+
+    return sqlalchemy.create_engine(
+        "postgresql+psycopg://",
+        creator=lambda: connect(url, application, **connection),
+        hide_parameters=True,
+        **options,
+    )
+
+
+#: Oldest and newest tested PostgreSQL major versions.
+SUPPORTED_VERSIONS: Final = (14, 18)
+
+
+def check_server(version: int) -> None:
+    """Check that the PostgreSQL version is supported.
+
+    Args:
+        version: ``server_version_num``: 180001 is 18.1.
+
+    Raises:
+        SettingsError: The server is too old.
+    """
+    oldest, newest = SUPPORTED_VERSIONS
+    if version < oldest * 10_000:
+        raise SettingsError(
+            f"DATABASE_URL: PostgreSQL {version // 10_000} is too old; upgrade it: {oldest} to {newest} are supported"
+        )

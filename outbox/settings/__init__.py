@@ -1,0 +1,40 @@
+"""Producer settings and the base class shared with consumers. Settings are frozen and validated on construction.
+
+Keyword arguments override the environment: ``DATABASE_URL``, ``REDIS_URL``, and one ``OUTBOX_`` variable per field. The
+environment is read on construction, never on import. Connection URLs contain passwords, so they never appear in errors,
+reprs or logs. They can also be read from files, as with ``DATABASE_URL_FILE``.
+
+Modules:
+
+- `models`: The settings classes. Field comments are the source of the settings reference.
+- `validation`: Validation of names, lanes and connection URLs, using `redis_url` for Redis.
+- `environment`: Connection URLs from environment variables and files.
+- `spelling`: Detection of misspelled environment variables.
+"""
+
+from outbox.settings.environment import address_from_environment, database_url_from_environment
+from outbox.settings.models import DashboardSettings, RelaySettings, Settings
+from outbox.settings.spelling import unknown_variables
+from outbox.settings.validation import (
+    SchemaName,
+    check_prefix,
+    check_role_prefix,
+    check_schema,
+    database_address,
+    redis_address,
+)
+
+__all__ = [
+    "DashboardSettings",
+    "RelaySettings",
+    "SchemaName",
+    "Settings",
+    "address_from_environment",
+    "check_prefix",
+    "check_role_prefix",
+    "check_schema",
+    "database_address",
+    "database_url_from_environment",
+    "redis_address",
+    "unknown_variables",
+]

@@ -1,0 +1,141 @@
+"""Validation of names, lanes and connection URLs, using `redis_url` for Redis."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Annotated, Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+from pydantic import AfterValidator, BeforeValidator, SecretStr
+from pydantic_settings import NoDecode
+
+from outbox.envelope import TOPIC_PATTERN, check_topic, is_queue
+from outbox.errors import InvalidEvent, SettingsError
+from outbox.settings.redis_url import RedisAddress
+from outbox.text.redaction import remember
+
+_SCHEMA = re.compile(r"[\w-][\w$ .-]*")
+KEY_PREFIX_PATTERN = r"[A-Za-z0-9._/:-]{0,100}"
+
+
+def check_schema(name: str) -> str:
+    """Validate and return a schema name: letters, digits, ``_ - . $`` and spaces, at most 63 bytes.
+
+    Raises:
+        SettingsError: The name is invalid or starts with ``pg_``.
+    """
+    if not isinstance(name, str) or not _SCHEMA.fullmatch(name) or len(name.encode()) > 63:
+        raise SettingsError(
+            f"schema: must be letters, digits, '_', '-', '.', '$' or spaces, at most 63 bytes; got {name!r}"
+        )
+    if name.lower().startswith("pg_"):
+        raise SettingsError(f"schema: names that start with pg_ are reserved by PostgreSQL; got {name!r}")
+    return name
+
+
+def check_role_prefix(prefix: str) -> str:
+    """Validate and return a prefix for role and user names. Valid names never need quoting.
+
+    Raises:
+        SettingsError: The prefix is invalid.
+    """
+    if not re.fullmatch(r"(?!pg_)[a-z][a-z0-9_]{0,39}", prefix):
+        raise SettingsError(
+            f"prefix: must be up to 40 of a-z, 0-9 and _, and begin with a letter, not pg_; got {prefix!r}"
+        )
+    return prefix
+
+
+def check_prefix(prefix: str) -> str:
+    """Validate and return a Redis key prefix. Braces, for example, would split a queue's keys across cluster slots.
+
+    Raises:
+        SettingsError: The prefix is invalid.
+    """
+    if not isinstance(prefix, str) or not re.fullmatch(KEY_PREFIX_PATTERN, prefix):
+        raise SettingsError(f"prefix: must match {KEY_PREFIX_PATTERN}, got {prefix!r}")
+    return prefix
+
+
+def database_address(url: str) -> str:
+    """Normalize a PostgreSQL URL (including ``postgresql+psycopg://``) or ``key=value`` string for libpq.
+
+    Raises:
+        SettingsError: The URL is malformed. The message omits it because it may contain a password.
+    """
+    address = re.sub(r"^postgres(ql)?(\+\w+)?://", "postgresql://", url)
+    try:
+        parts = conninfo_to_dict(address)
+    except psycopg.Error:
+        raise SettingsError("DATABASE_URL: is not a PostgreSQL URL (postgresql://user@host:port/name)") from None
+    for password in (parts.get("password") or os.environ.get("PGPASSWORD"), parts.get("sslpassword")):
+        remember(password)
+    hosts = str(parts.get("host") or "").split(",")
+    if any("@" in host[1:] and not host.startswith("/") for host in hosts):  # errors would leak part of the password
+        raise SettingsError("DATABASE_URL: the host name contains @; write an @ in a password as %40")
+    return address
+
+
+def redis_address(url: str) -> str:
+    """Validate and normalize a Redis or Valkey URL.
+
+    Accepts ``redis://``, ``rediss://``, ``unix://``, ``redis+cluster://host:port,host:port`` and
+    ``redis+sentinel://host:port,host:port/service/0``, the last two also as ``rediss+…``. ``valkey`` may replace
+    ``redis`` in any scheme.
+
+    Raises:
+        SettingsError: The URL is malformed. The message omits it because it may contain a password.
+    """
+    address = re.sub(r"^valkey(s?(?:\+\w+)?)://", r"redis\1://", url)
+    try:
+        found = RedisAddress.parse(address)
+    except ValueError as error:
+        raise SettingsError(f"REDIS_URL: {error}") from None
+    for options in (found.options, found.sentinel_options or {}):
+        for name in ("password", "ssl_password"):
+            remember(options.get(name))
+    return address
+
+
+def _secret(check: Any) -> Any:
+    def validate(value: SecretStr) -> SecretStr:
+        try:
+            return SecretStr(check(value.get_secret_value()))
+        except SettingsError as error:
+            raise ValueError(str(error).partition(": ")[2]) from None
+
+    return AfterValidator(validate)
+
+
+def _schema(value: str) -> str:
+    try:
+        return check_schema(value)
+    except SettingsError as error:
+        raise ValueError(str(error).partition(": ")[2]) from None
+
+
+def _lanes(value: object) -> object:
+    if isinstance(value, str):
+        pairs = [item.partition("=") for item in value.split(",") if item.strip()]
+        if not all(sep and count.strip().isascii() and count.strip().isdigit() for _, sep, count in pairs):
+            raise ValueError("must look like payments=8,orders=2")
+        value = {topic.strip(): int(count) for topic, _, count in pairs}
+    if isinstance(value, dict):
+        for topic, count in value.items():
+            try:
+                check_topic(topic)
+            except InvalidEvent:
+                raise ValueError(f"a topic must match {TOPIC_PATTERN}, got {topic!r}") from None
+            if is_queue(topic):
+                raise ValueError(f"{topic} is a queue, and a queue has no lanes")
+            if not isinstance(count, int) or not 1 <= count <= 1024:
+                raise ValueError(f"a topic has 1 to 1024 lanes, {topic} is set to {count!r}")
+    return value
+
+
+DatabaseUrl = Annotated[SecretStr, _secret(database_address)]
+RedisUrl = Annotated[SecretStr, _secret(redis_address)]
+SchemaName = Annotated[str, AfterValidator(_schema)]
+Lanes = Annotated[dict[str, int], NoDecode, BeforeValidator(_lanes)]
