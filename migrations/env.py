@@ -39,9 +39,9 @@ else:
     exists = text("SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = :schema")
     if connection.execute(exists, {"schema": schema}).first() is None:
         connection.exec_driver_sql(f"CREATE SCHEMA IF NOT EXISTS {quoted}")
-    # Producers queue behind a migration that waits for one of them: it waits for a moment, and `outbox.schema` tries again.
+    # Producers queue behind a blocked migration, so wait only briefly. `upgrade` retries.
     connection.exec_driver_sql("SET LOCAL lock_timeout = '300ms'")
-    # And they do not wait for one that is frozen with the tables locked.
+    # A frozen migration must not keep its table locks.
     connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = '5s'")
     context.configure(connection=connection, **options)
     if not any(serves(revision, branch) for revision in context.get_context().get_current_heads()):

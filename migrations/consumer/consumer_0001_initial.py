@@ -1,4 +1,4 @@
-"""The ledger, the versions applied so far, and the dead letters."""
+"""Create the ledger, entity version and dead-letter tables."""
 
 from alembic import op
 
@@ -9,7 +9,7 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted; every name is qualified with it, so that an empty search_path works."""
+    """`schema` is already quoted; every name is qualified with it, so that an empty search_path works."""
     for statement in STATEMENTS:
         op.execute(statement.replace("{s}", schema))
 
@@ -19,7 +19,7 @@ def downgrade(schema: str) -> None:
 
 
 STATEMENTS = (
-    # The ledger: one row an event and consumer, inserted in the transaction of the effect. UUIDv7 ids are ordered by
+    # The ledger has one row per event and consumer, inserted in the handler's transaction. UUIDv7 IDs are ordered by
     # time, so ranges of them are ranges of time and old partitions can be dropped; other ids go to the default one.
     """
     CREATE TABLE {s}.processed_messages (
@@ -45,7 +45,7 @@ STATEMENTS = (
         CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
     )
     """,
-    # What could not be processed, as it arrived. stream_id is the entry's id in its stream.
+    # Unprocessable messages, as received. stream_id is the stream entry ID.
     """
     CREATE TABLE {s}.dead_letters (
         id          bigint      NOT NULL GENERATED ALWAYS AS IDENTITY CONSTRAINT dead_letters_pkey PRIMARY KEY,

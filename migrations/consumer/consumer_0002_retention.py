@@ -1,4 +1,4 @@
-"""What each consumer needs the ledger to remember, so that none forgets for another; and when rows were processed, by pages."""
+"""Record each consumer's required ledger retention, and index the ledger by processing time."""
 
 from alembic import op
 
@@ -9,9 +9,9 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
-    # outbox_since: the oldest event that the topic's outbox had at any time since begun_at was recorded then; before_since: the
-    # same for a day or more until begun_at. NULL: it was never known.
+    """`schema` is already quoted."""
+    # outbox_since: recording time of the oldest event in the topic's outbox at any time since begun_at.
+    # before_since: the same for the period of at least a day before begun_at. NULL: unknown.
     op.execute(f"""
     CREATE TABLE {schema}.consumer_retention (
         consumer          text        NOT NULL,
@@ -24,7 +24,7 @@ def upgrade(schema: str) -> None:
         CONSTRAINT consumer_retention_pkey PRIMARY KEY (consumer, topic)
     )
     """)
-    # A few bytes for a megabyte of rows: whether a partition of old ids has rows that were processed lately is then known
+    # A few bytes per megabyte of rows. Shows whether a partition of old IDs has recently processed rows
     # without reading it.
     op.execute(f"""
     CREATE INDEX processed_messages_time ON {schema}.processed_messages USING brin (processed_at)

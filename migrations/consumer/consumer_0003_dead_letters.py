@@ -1,4 +1,4 @@
-"""Dead letters of a consumer by age, so that old ones are found without reading all of them."""
+"""Index dead letters by consumer and age, so that retention does not scan them all."""
 
 from alembic import op
 
@@ -9,7 +9,7 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
+    """`schema` is already quoted."""
     op.execute(f"CREATE INDEX dead_letters_time ON {schema}.dead_letters (consumer, created_at)")
 
 

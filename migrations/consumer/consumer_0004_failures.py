@@ -1,4 +1,4 @@
-"""Events whose handler failed, or that wait for something, with all that is needed to run them again; and what dead letters tell."""
+"""Add the table of retrying and parked events, and failure details for dead letters."""
 
 from alembic import op
 
@@ -9,7 +9,7 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
+    """`schema` is already quoted."""
     for statement in STATEMENTS:
         op.execute(statement.replace("{s}", schema))
 
@@ -20,15 +20,15 @@ def downgrade(schema: str) -> None:
 
 
 STATEMENTS = (
-    # NOT VALID: what fulfilled the narrower rule fulfils this one, so nothing is read while the table is locked.
+    # NOT VALID avoids a scan under lock. Existing rows satisfy the previous, stricter constraint.
     """
     ALTER TABLE {s}.processed_messages
         DROP CONSTRAINT processed_messages_outcome,
         ADD CONSTRAINT processed_messages_outcome
             CHECK (outcome IN ('applied', 'stale', 'dead', 'waiting')) NOT VALID
     """,
-    # One row an event that was delivered and is not done: its ledger row says 'waiting'. It goes with the transaction that
-    # applies it, or moves to dead_letters. id orders what is due at the same time.
+    # One row per delivered, unfinished event, whose ledger row is 'waiting'. The row is deleted by the transaction
+    # that applies the event, or moved to dead_letters. id orders rows that are due at the same time.
     """
     CREATE TABLE {s}.message_failures (
         id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY CONSTRAINT message_failures_pkey PRIMARY KEY,
@@ -68,7 +68,7 @@ STATEMENTS = (
     "CREATE INDEX message_failures_gap ON {s}.message_failures (consumer, topic, key, version) WHERE reason = 'gap'",
     "CREATE INDEX message_failures_type ON {s}.message_failures (consumer, type) WHERE reason = 'no_handler'",
     "CREATE INDEX message_failures_failed ON {s}.message_failures (consumer) WHERE reason = 'failed'",
-    # Of events the ledger row is the guard against burying twice; a stream's ids may come again after a loss.
+    # The ledger row prevents dead-lettering an event twice. Stream IDs may be reused after data loss.
     "ALTER TABLE {s}.dead_letters DROP CONSTRAINT dead_letters_delivery",
     "CREATE UNIQUE INDEX dead_letters_delivery ON {s}.dead_letters (consumer, stream, stream_id) WHERE event_id IS NULL",
     "CREATE INDEX dead_letters_event ON {s}.dead_letters (event_id)",
@@ -82,7 +82,7 @@ STATEMENTS = (
         ADD COLUMN first_failed_at timestamptz NOT NULL DEFAULT now(),
         ADD COLUMN cut boolean NOT NULL DEFAULT false
     """,
-    # Of these no more than the text told it so far.
+    # Existing rows record this only in their error text.
     "UPDATE {s}.dead_letters SET cut = true WHERE error LIKE '%; only the beginning of its % bytes is kept'",
     "COMMENT ON COLUMN {s}.dead_letters.cut IS 'Only the beginning of fields is kept: it cannot be processed again from here.'",
 )
@@ -98,7 +98,7 @@ BACK = (
     WHERE d.consumer = e.consumer AND d.stream = e.stream AND d.stream_id = e.stream_id AND d.id > e.id
     """,
     "ALTER TABLE {s}.dead_letters ADD CONSTRAINT dead_letters_delivery UNIQUE (consumer, stream, stream_id)",
-    # Their events are put aside, not lost.
+    # Dead-letter these events so that they are not lost.
     """
     INSERT INTO {s}.dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, attempts)
     SELECT consumer, stream, stream_id, event_id, reason, coalesce(error, reason), fields, attempts

@@ -1,4 +1,4 @@
-"""Jobs that a person has cancelled: their ledger rows say so, and nobody runs them."""
+"""Add the ledger outcome for cancelled jobs, which never run."""
 
 from alembic import op
 
@@ -9,7 +9,7 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
+    """`schema` is already quoted."""
     for statement in STATEMENTS:
         op.execute(statement.replace("{s}", schema))
 
@@ -20,7 +20,7 @@ def downgrade(schema: str) -> None:
 
 
 STATEMENTS = (
-    # NOT VALID: what fulfilled the narrower rule fulfils this one, so nothing is read while the table is locked.
+    # NOT VALID avoids a scan under lock. Existing rows satisfy the previous, stricter constraint.
     """
     ALTER TABLE {s}.processed_messages
         DROP CONSTRAINT processed_messages_outcome,
@@ -29,7 +29,7 @@ STATEMENTS = (
     """,
 )
 BACK = (
-    # Not to be run, like what is older than what was applied.
+    # Like stale events, cancelled jobs must not run.
     "UPDATE {s}.processed_messages SET outcome = 'stale' WHERE outcome = 'cancelled'",
     """
     ALTER TABLE {s}.processed_messages

@@ -1,4 +1,4 @@
-"""The outbox, its sealed batches, and what plain-SQL producers and people with psql use."""
+"""Create the outbox and batch tables, and the functions and view for SQL clients."""
 
 from alembic import op
 
@@ -7,7 +7,7 @@ down_revision = None
 branch_labels = ("outbox",)
 depends_on = None
 
-# The same rules as outbox/envelope/__init__.py, for producers that do not come through it.
+# The rules of `outbox.envelope`, for producers that bypass the library.
 TOPIC = "^[A-Za-z0-9][A-Za-z0-9._/-]{0,199}$"
 HEADER = "^[a-z][a-z0-9]{0,39}$"
 RESERVED = (
@@ -17,7 +17,7 @@ RESERVED = (
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted; every name is qualified with it, so that an empty search_path works."""
+    """`schema` is already quoted; every name is qualified with it, so that an empty search_path works."""
     for statement in STATEMENTS:
         op.execute(
             statement.replace("{s}", schema)
@@ -35,7 +35,7 @@ def downgrade(schema: str) -> None:
 
 STATEMENTS = (
     # Append-only: rows are inserted once, never updated or deleted; whole partitions are dropped.
-    # xid is what the relay's snapshot windows are made of, so it cannot be given by the producer to any good end.
+    # The relay's snapshot windows depend on xid, so producers must not set it.
     r"""
     CREATE TABLE {s}.outbox (
         position     bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
@@ -61,9 +61,9 @@ STATEMENTS = (
     ) PARTITION BY RANGE (position)
     """,
     "CREATE INDEX outbox_xid ON {s}.outbox (xid)",
-    # A writer never fails for lack of a partition. The relay makes partitions ahead and moves what is here.
+    # Writes never fail for lack of a partition. The relay creates partitions in advance and moves these rows.
     "CREATE TABLE {s}.outbox_default PARTITION OF {s}.outbox DEFAULT",
-    # A sealed batch is the rows visible in snap, not visible in prev, at positions in (after, last]: the same rows in the
+    # A sealed batch is the rows visible in snap but not in prev, at positions in (after, last]: the same rows in the
     # same order whenever it is read. The primary key is the whole leader election: two relays cannot seal one number.
     """
     CREATE TABLE {s}.outbox_batch (
@@ -80,7 +80,7 @@ STATEMENTS = (
         CONSTRAINT outbox_batch_positions CHECK (last > after)
     )
     """,
-    # Which batches a stream is made of, and over how many lanes its topic was spread then.
+    # The batches of each stream, and the topic's lane count at the time of sealing.
     """
     CREATE TABLE {s}.outbox_stream (
         stream text    NOT NULL,
@@ -120,7 +120,7 @@ STATEMENTS = (
     'Record an event in the current transaction: topic, type, JSON payload, key, version, id (default: a new UUIDv7), '
     'headers (an object of strings), source. Change the business rows first, so that their locks order events of one key.'
     """,
-    # Bytes that are not JSON show as NULL instead of failing the whole look.
+    # Invalid JSON appears as NULL instead of failing the query.
     """
     CREATE FUNCTION {s}.outbox_json(data bytea, content_type text) RETURNS json
     LANGUAGE plpgsql STABLE SET search_path = pg_catalog AS $$

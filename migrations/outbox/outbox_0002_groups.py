@@ -1,4 +1,4 @@
-"""How far the consumer groups are: what a stream that was lost is published again from, and what may be dropped."""
+"""Track consumer group progress, which determines where republishing starts and which events may be dropped."""
 
 from alembic import op
 
@@ -9,8 +9,8 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
-    # acked: everything of the stream up to this batch is acknowledged by the group. It never goes back.
+    """`schema` is already quoted."""
+    # acked: the group has acknowledged the stream up to this batch. It never decreases.
     op.execute(f"""
     CREATE TABLE {schema}.outbox_group (
         stream   text        NOT NULL,

@@ -1,4 +1,4 @@
-"""The timeline of PostgreSQL that an epoch began on: a promoted stand-by is told from the old primary by it."""
+"""Record each epoch's PostgreSQL timeline, to distinguish a promoted standby from the old primary."""
 
 from alembic import op
 
@@ -9,9 +9,9 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
+    """`schema` is already quoted."""
     op.execute(f"ALTER TABLE {schema}.outbox_epoch ADD COLUMN timeline integer")
-    # Not every service that speaks like PostgreSQL says it; NULL then, and only the streams' markers tell.
+    # NULL if a PostgreSQL-compatible service does not report it. Detection then relies on stream checkpoints.
     op.execute(f"""
     DO $$
     BEGIN
@@ -22,7 +22,7 @@ def upgrade(schema: str) -> None:
             OR object_not_in_prerequisite_state THEN
         NULL;
     END $$
-    """)  # noqa: S608 - the schema comes quoted
+    """)  # noqa: S608 - the schema is already quoted
 
 
 def downgrade(schema: str) -> None:

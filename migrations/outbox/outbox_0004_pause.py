@@ -1,4 +1,4 @@
-"""Which streams the relay has paused and why: `outbox status` says what the relay itself does."""
+"""Record paused streams and the reason, for `outbox status`."""
 
 from alembic import op
 
@@ -9,8 +9,8 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
-    # A row as long as the stream is paused. Relays read it, too, so that all of them, and the next one, go on from it.
+    """`schema` is already quoted."""
+    # One row per paused stream. Relays also read it, so the state is shared and survives restarts.
     op.execute(f"""
     CREATE TABLE {schema}.outbox_pause (
         stream text        NOT NULL CONSTRAINT outbox_pause_pkey PRIMARY KEY,

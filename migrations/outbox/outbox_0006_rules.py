@@ -1,8 +1,10 @@
-"""The rules for a row in one function. As ten constraints, which PostgreSQL makes ready anew for each statement, they took longer than the
-rest of an INSERT.
+"""Replace ten CHECK constraints with one trigger function.
 
-Who breaks one is told its name, as before. What is there already is not looked at, so that the lock is short. The function is a trigger's and not
-a constraint's: so producers need no right to call it, which some take away from everybody, and a partition that was detached before can be attached.
+PostgreSQL prepares constraints for every statement, which costs more than the rest of an INSERT. Violations still
+report the constraint name. Existing rows are not validated, to keep the lock short.
+
+Unlike a function in a constraint, a trigger function requires no EXECUTE privilege from producers (some sites
+revoke it from PUBLIC), and previously detached partitions can still be attached.
 """
 
 from alembic import op
@@ -12,7 +14,7 @@ down_revision = "outbox_0005"
 branch_labels = None
 depends_on = None
 
-#: What was there, for the way back.
+#: The previous constraints, for the downgrade.
 BEFORE = {
     "outbox_topic_name": "topic ~ '^[A-Za-z0-9][A-Za-z0-9._/-]{0,199}$'",
     "outbox_type_length": "length(type) BETWEEN 1 AND 200",
@@ -66,7 +68,7 @@ FUNCTION = """
 
 
 def upgrade(schema: str) -> None:
-    """`schema` comes quoted."""
+    """`schema` is already quoted."""
     function = FUNCTION.replace("{s}", schema)
     for rule in ("strings", "number", "size"):
         function = function.replace(f"{{{rule}}}", BEFORE[f"outbox_headers_{rule}"])

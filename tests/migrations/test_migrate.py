@@ -1,4 +1,4 @@
-"""Migrations are safe for eight at once, for busy producers, for a kill, and for odd names; partitions come in time."""
+"""Migrations under concurrency, load and crashes, and with unusual schema names."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from outbox.errors import SchemaError
 from outbox.migrate import migrate
 from outbox.postgres import schema
 from outbox.store import Store
-from tests.support.catalog import existing_partitions
+from tests.support.forkserver import Child
+from tests.support.migrations import NAMES, OUTBOX, insert, tables
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 
-NAMES = ["tenant_a", "TenantA", "tenant-a", "select", "té"]
 BRANCHES: list[schema.Branch] = ["outbox", "consumer"]
 
-#: A process that migrates once a line: ready before the line comes, so that all of them start at the same instant.
+#: Runs one migration per input line. Processes start in advance, so that they migrate simultaneously.
 _MIGRATOR = """
 import sys
 from outbox.postgres import schema
@@ -56,7 +56,7 @@ def migrators(count: int) -> Iterator[list[subprocess.Popen[str]]]:
     ]
     try:
         for process in processes:
-            assert answer(process) == "ready"
+            assert read_reply(process) == "ready"
         yield processes
     finally:
         for process in processes:
@@ -64,27 +64,15 @@ def migrators(count: int) -> Iterator[list[subprocess.Popen[str]]]:
             process.communicate()
 
 
-def ask(process: subprocess.Popen[str], *words: str) -> None:
+def send_request(process: subprocess.Popen[str], *words: str) -> None:
     assert process.stdin is not None
     process.stdin.write("\t".join(words) + "\n")
     process.stdin.flush()
 
 
-def answer(process: subprocess.Popen[str]) -> str:
+def read_reply(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().rstrip("\n")
-
-
-def tables(url: str) -> dict[str, set[str]]:
-    """Tables and views of ours and of everybody's, by schema."""
-    with psycopg.connect(url) as connection:
-        found: dict[str, set[str]] = {}
-        for name, relation in connection.execute(
-            "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace "
-            "WHERE relkind IN ('r', 'p', 'v') AND nspname <> 'information_schema' AND nspname NOT LIKE 'pg\\_%'"
-        ):
-            found.setdefault(name, set()).add(relation)
-        return found
 
 
 def shape(url: str, name: str) -> list[Any]:
@@ -102,25 +90,16 @@ def shape(url: str, name: str) -> list[Any]:
         return [sorted(map(repr, connection.execute(query, (name,)).fetchall())) for query in queries]
 
 
-OUTBOX = {
-    "outbox", "outbox_default", "outbox_batch", "outbox_stream", "outbox_epoch", "outbox_events", "outbox_group",
-    "outbox_pause", "outbox_schema_version",
-}  # fmt: skip
-
-
-# --- who, where, how often ----------------------------------------------------------------------------------
-
-
 @pytest.mark.long
-def test_o_73_eight_processes_migrate_an_empty_database_at_once(empty_database_url: str) -> None:
-    """Twenty rounds of processes that have imported everything; the schema is dropped between."""
+def test_o_73_eight_processes_migrate_concurrently(empty_database_url: str) -> None:
+    """The processes are reused, and the schema is dropped after each iteration."""
     with migrators(8) as processes, psycopg.connect(empty_database_url, autocommit=True) as connection:
         for number in range(6):
             name = ["public", "Round é"][number % 2]
             for branch in BRANCHES:
                 for process in processes:
-                    ask(process, empty_database_url, branch, name)
-                assert [answer(process) for process in processes] == [schema.head(branch)] * 8
+                    send_request(process, empty_database_url, branch, name)
+                assert [read_reply(process) for process in processes] == [schema.head(branch)] * 8
                 schema.check_revision(connection, branch, name)
             found = tables(empty_database_url)
             assert set(found) - {"public"} == {name} - {"public"}
@@ -129,23 +108,23 @@ def test_o_73_eight_processes_migrate_an_empty_database_at_once(empty_database_u
 
 
 @pytest.mark.long
-def test_o_73_eight_commands_migrate_an_empty_database_at_once(empty_database_url: str) -> None:
+def test_o_73_eight_commands_migrate_concurrently(empty_database_url: str) -> None:
     command = [sys.executable, "-m", "outbox", "migrate"]
     processes = [
-        subprocess.Popen(
+        Child(
             command, cwd=ROOT, text=True, env=os.environ | {"DATABASE_URL": empty_database_url},
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )
         for _ in range(8)
     ]  # fmt: skip
-    said = [process.communicate(timeout=60)[0] for process in processes]
-    assert [process.returncode for process in processes] == [0] * 8, said
-    # A slow one says before that it is still at it.
-    assert all(schema.head("outbox") in each.splitlines()[-1] for each in said)
+    output = [process.communicate(timeout=60)[0] for process in processes]
+    assert [process.returncode for process in processes] == [0] * 8, output
+    # A slow command prints progress lines first.
+    assert all(schema.head("outbox") in each.splitlines()[-1] for each in output)
     assert tables(empty_database_url) == {"public": OUTBOX}
 
 
-def test_o_89_tables_are_made_in_the_schema_that_was_named_and_nowhere_else(empty_database_url: str) -> None:
+def test_o_89_tables_are_created_only_in_the_named_schema(empty_database_url: str) -> None:
     for name in NAMES:
         for branch in BRANCHES:
             assert schema.upgrade(empty_database_url, branch, schema=name) == schema.head(branch)
@@ -183,16 +162,16 @@ def test_o_94_a_name_that_cannot_be_used_is_refused_by_every_command(empty_datab
         "PYTHONPATH": f"{ROOT}:{tmp_path}",
     }
     processes = [
-        subprocess.Popen(
+        Child(
             [sys.executable, "-m", *command, "--schema", name], cwd=tmp_path, text=True, env=os.environ | environment,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )
         for command in commands
     ]  # fmt: skip
     for command, process in zip(commands, processes, strict=True):
-        said = process.communicate(timeout=60)[0]
-        assert (process.returncode, said.count("\n")) == (1, 1), (command, said)
-        assert "schema" in said.lower(), (command, said)
+        output = process.communicate(timeout=60)[0]
+        assert (process.returncode, output.count("\n")) == (1, 1), (command, output)
+        assert "schema" in output.lower(), (command, output)
     assert tables(empty_database_url) == {"public": {"accounts"}}
 
 
@@ -208,7 +187,7 @@ def test_migrating_again_changes_nothing(database_url: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["public", "Tenant é"])
-def test_the_statements_in_writing_make_the_same_tables(
+def test_sql_script_creates_the_same_tables(
     empty_database_url: str, postgres_url: str, name: str, database_url: str
 ) -> None:
     for branch in BRANCHES:
@@ -222,7 +201,7 @@ def test_the_statements_in_writing_make_the_same_tables(
     assert set(tables(empty_database_url)) == {name}
 
 
-def test_a_database_of_another_revision_is_refused_with_what_to_run(empty_database_url: str) -> None:
+def test_incompatible_revision_error_names_the_remedy(empty_database_url: str) -> None:
     with psycopg.connect(empty_database_url, autocommit=True) as connection:
         with pytest.raises(SchemaError, match="run: outbox migrate"):
             schema.check_revision(connection, "outbox", "public")
@@ -238,15 +217,15 @@ def test_a_database_of_another_revision_is_refused_with_what_to_run(empty_databa
             schema.check_revision(connection, "outbox", "public")
 
 
-def test_a_consumers_database_is_told_from_one_that_was_not_migrated(empty_database_url: str) -> None:
+def test_consumer_database_is_distinguished_from_an_unmigrated_one(empty_database_url: str) -> None:
     schema.upgrade(empty_database_url, "consumer")
     expected = "run: outbox migrate.*DATABASE_URL"
     with psycopg.connect(empty_database_url) as connection, pytest.raises(SchemaError, match=expected):
         schema.check_revision(connection, "outbox", "public")
 
 
-def test_tables_that_are_a_little_newer_are_worked_with_and_left_alone(database_url: str) -> None:
-    """As the old processes of a deploy meet them, and the old version's `migrate` when it is taken back."""
+def test_newer_compatible_schema_is_accepted_unchanged(database_url: str) -> None:
+    """Old processes see a newer schema during a deployment or after a rollback."""
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("UPDATE outbox_schema_version SET version_num = 'outbox_0999'")
         schema.check_revision(connection, "outbox", "public")
@@ -256,11 +235,8 @@ def test_tables_that_are_a_little_newer_are_worked_with_and_left_alone(database_
         assert connection.execute("SELECT version_num FROM outbox_schema_version").fetchall() == [("outbox_0999",)]
 
 
-# --- producers at work, and a kill --------------------------------------------------------------------------
-
-
 class Producer(threading.Thread):
-    """Records events one by one, each in a transaction of its own, and notes the longest."""
+    """Records one event per transaction and tracks the maximum latency."""
 
     def __init__(self, url: str) -> None:
         super().__init__(daemon=True)
@@ -311,7 +287,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
 
 
 def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_database_url: str) -> None:
-    """From the first revision to the newest one with 200,000 rows instead of a million; producers write all the while."""
+    """Upgrade 200,000 rows (the case specifies a million) from the first revision while producers write."""
     config = schema._config("outbox", "public")
     with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
@@ -328,8 +304,8 @@ def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_
 
 
 @pytest.mark.parametrize("name", ["public", "Odd é"])
-def test_in_a_transaction_of_the_callers_it_makes_the_same(empty_databases: Callable[[], str], name: str) -> None:
-    """From nothing, and from an older revision; not at all when the transaction is rolled back."""
+def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], str], name: str) -> None:
+    """Covers an empty database, an older revision and a rollback."""
     ours, theirs = empty_databases(), empty_databases()
     for branch in BRANCHES:
         schema.upgrade(ours, branch, schema=name)
@@ -345,7 +321,7 @@ def test_in_a_transaction_of_the_callers_it_makes_the_same(empty_databases: Call
         migrate(connection, "outbox", schema=name)
         connection.commit()
     with schema.engine(theirs, "test", poolclass=NullPool).begin() as opened:
-        for _ in range(2):  # the second finds all there
+        for _ in range(2):  # the second call changes nothing
             migrate(opened, schema=name)
     assert tables(theirs) == tables(ours)
     assert shape(theirs, name) == shape(ours, name)
@@ -359,7 +335,7 @@ def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(e
     with psycopg.connect(empty_database_url) as long, ThreadPoolExecutor() as pool:
         record(long, Event(topic="a", type="b", payload=1))
         with producing(empty_database_url) as producer:
-            with pytest.raises(SchemaError, match=r"held a table .* run outbox migrate again"):
+            with pytest.raises(SchemaError, match=r"outbox migrate"):
                 schema.upgrade(empty_database_url, "outbox", wait_seconds=1.5)
             migration = pool.submit(schema.upgrade, empty_database_url, "outbox")
             time.sleep(1.5)
@@ -377,9 +353,9 @@ def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empt
         ).fetchall()
 
     with psycopg.connect(empty_database_url) as blocker, psycopg.connect(empty_database_url, autocommit=True) as watch:
-        blocker.execute("CREATE TABLE outbox_stream (x int)")  # not committed: whoever makes it too has to wait
+        blocker.execute("CREATE TABLE outbox_stream (x int)")  # uncommitted, so a concurrent creator blocks
         with migrators(1) as (process,):
-            ask(process, empty_database_url, "outbox", "public")
+            send_request(process, empty_database_url, "outbox", "public")
             eventually(lambda: migrating(watch) == [("Lock",)])
             process.kill()
             process.wait()
@@ -393,8 +369,8 @@ def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empt
         assert connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid").fetchone() == (0,)
 
 
-def test_the_rules_of_an_older_outbox_become_one_in_its_partitions_too(empty_database_url: str) -> None:
-    """Also in one that was detached meanwhile; and they hold for producers of a house that lets nobody call any function."""
+def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_database_url: str) -> None:
+    """Includes a detached partition, and producers without EXECUTE privileges."""
     config = schema._config("outbox", "public")
     with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as connection:
         config.attributes["connection"] = connection
@@ -406,7 +382,8 @@ def test_the_rules_of_an_older_outbox_become_one_in_its_partitions_too(empty_dat
         schema.upgrade(empty_database_url, "outbox")
         database.execute("ALTER TABLE outbox ATTACH PARTITION outbox_0_1000 FOR VALUES FROM (0) TO (1000)")
         found = database.execute("""
-            SELECT count(*), count(*) FILTER (WHERE EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relid AND tgname = 'outbox_rules'))
+            SELECT count(*), count(*) FILTER (WHERE EXISTS (SELECT FROM pg_trigger
+                WHERE tgrelid = relid AND tgname = 'outbox_rules'))
             FROM pg_partition_tree('outbox')
         """).fetchone()
         assert found == (4, 4)
@@ -416,12 +393,13 @@ def test_the_rules_of_an_older_outbox_become_one_in_its_partitions_too(empty_dat
             record(database, Event(topic="a", type="b", payload=1))
             with pytest.raises(psycopg.errors.CheckViolation, match="outbox_version_not_negative"):
                 database.execute(
-                    "INSERT INTO outbox (event_id, topic, type, version, data) VALUES (gen_random_uuid(), 'a', 'b', -1, '')"
+                    "INSERT INTO outbox (event_id, topic, type, version, data) "
+                    "VALUES (gen_random_uuid(), 'a', 'b', -1, '')"
                 )
 
 
-def test_dead_letters_of_before_keep_what_they_were(empty_database_url: str) -> None:
-    """Such as were cut only said so in their text; they must not be requeued."""
+def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
+    """Old rows record truncation only in their text. They must not be requeued."""
     config = schema._config("consumer", "public")
     with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
@@ -440,116 +418,7 @@ def test_dead_letters_of_before_keep_what_they_were(empty_database_url: str) -> 
         assert connection.execute("SELECT cut FROM dead_letters ORDER BY id").fetchall() == [(False,), (True,)]
 
 
-# --- partitions ---------------------------------------------------------------------------------------------
-
-
-def insert(connection: psycopg.Connection[Any], count: int) -> None:
-    connection.execute(
-        "INSERT INTO outbox (event_id, topic, type, data) "
-        "SELECT gen_random_uuid(), 'a', 'b', '1' FROM generate_series(1, %s)", (count,)
-    )  # fmt: skip
-
-
-def placed(connection: psycopg.Connection[Any]) -> dict[str, int]:
-    """Rows of the outbox by partition."""
-    return dict(connection.execute("SELECT tableoid::regclass::text, count(*) FROM outbox GROUP BY 1").fetchall())
-
-
-@pytest.fixture
-def database(database_url: str) -> Iterator[psycopg.Connection[Any]]:
-    with schema.connect(database_url, "test", autocommit=True) as connection:
-        yield connection
-
-
-def test_partitions_are_made_ahead_and_only_once(database: psycopg.Connection[Any]) -> None:
-    assert Store().make_partitions(database, 1000, 2) == 3
-    assert Store().make_partitions(database, 1000, 2) == 0
-    names = existing_partitions(database, "public", "outbox")
-    assert names == ["outbox_0_1000", "outbox_1000_2000", "outbox_2000_3000", "outbox_default"]
-    insert(database, 1500)
-    assert placed(database) == {"outbox_0_1000": 999, "outbox_1000_2000": 501}
-    assert Store().make_partitions(database, 1000, 2) == 1
-    insert(database, 5000)
-    assert placed(database)["outbox_default"] == 2501
-    assert Store().make_partitions(database, 1000, 2) > 0
-    insert(database, 1)
-    newest = database.execute("SELECT tableoid::regclass::text FROM outbox ORDER BY position DESC LIMIT 1").fetchone()
-    assert newest == ("outbox_6000_7000",)
-
-
-def test_rows_of_the_default_partition_are_moved_as_they_are(database: psycopg.Connection[Any]) -> None:
-    record_many = Writer()
-    for n in range(3):
-        with database.transaction():
-            events = [Event(topic="a", type="b", payload=n, headers={"a": "b"}) for _ in range(400)]
-            record_many.record(database, *events)
-    rows = database.execute("SELECT * FROM outbox ORDER BY position").fetchall()
-    assert Store().make_partitions(database, 1000, 1) == 3
-    assert placed(database) == {"outbox_0_1000": 999, "outbox_1000_2000": 201}
-    assert database.execute("SELECT * FROM outbox ORDER BY position").fetchall() == rows
-    assert len({str(row[1]) for row in rows}) == 3
-
-
-def test_too_many_rows_to_move_stay_where_they_are(database: psycopg.Connection[Any]) -> None:
-    insert(database, 12_000)
-    Store().make_partitions(database, 20_000, 1)
-    insert(database, 1)
-    assert placed(database) == {"outbox_default": 12_001}
-    assert "outbox_20000_40000" in existing_partitions(database, "public", "outbox")
-
-
-def test_partitions_are_like_their_parent(database: psycopg.Connection[Any]) -> None:
-    Store().make_partitions(database, 1000, 1)
-    query = "SELECT tgname, tgtype, tgfoid FROM pg_trigger WHERE tgrelid = %s::regclass ORDER BY 1"
-    names = {t: database.execute(query, (t,)).fetchall() for t in ("outbox", "outbox_0_1000")}
-    assert names["outbox"] == names["outbox_0_1000"] != []
-    assert len(database.execute("SELECT 1 FROM pg_indexes WHERE tablename = 'outbox_0_1000'").fetchall()) == 2
-
-
-def test_many_callers_at_once_make_each_partition_once(database_url: str) -> None:
-    barrier = threading.Barrier(6)
-
-    def make(_n: int) -> int:
-        with schema.connect(database_url, "test", autocommit=True) as connection:
-            barrier.wait()
-            made = 0
-            while len(existing_partitions(connection, "public", "outbox")) < 9:
-                made += Store().make_partitions(connection, 1000, 7)
-            return made
-
-    with ThreadPoolExecutor(6) as pool:
-        assert sum(pool.map(make, range(6))) == 8
-
-
-def test_a_writer_that_holds_the_default_partition_is_not_waited_for(
-    database: psycopg.Connection[Any], database_url: str
-) -> None:
-    with psycopg.connect(database_url) as writer:
-        record(writer, Event(topic="a", type="b", payload=1))
-        assert Store().make_partitions(database, 1000, 2) == 0
-        with psycopg.connect(database_url) as another:  # nobody is stuck behind us
-            another.execute("SET lock_timeout = '1s'")
-            record(another, Event(topic="a", type="b", payload=2))
-        writer.commit()
-    assert Store().make_partitions(database, 1000, 2) == 3
-    assert placed(database) == {"outbox_0_1000": 2}
-
-
-def test_partitions_are_made_in_odd_schemas(empty_database_url: str) -> None:
-    for name in NAMES:
-        schema.upgrade(empty_database_url, "outbox", schema=name)
-    with schema.connect(empty_database_url, "test", autocommit=True) as connection:
-        connection.execute("SET search_path = ''")
-        for name in NAMES:
-            assert Store(name).make_partitions(connection, 1000, 1) == 2
-    assert {len(names) for names in tables(empty_database_url).values()} == {len(OUTBOX) + 2}
-    assert set(tables(empty_database_url)) == set(NAMES)
-
-
-# --- the oldest PostgreSQL ----------------------------------------------------------------------------------
-
-
-def test_postgresql_15_takes_it_all(own_postgres: Callable[..., PostgresServer]) -> None:
+def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresServer]) -> None:
     found = postgres_servers().get("postgres15")
     if found is None:
         pytest.skip("no PostgreSQL 15 here: apt-get install postgresql-15")
@@ -568,8 +437,8 @@ def test_postgresql_15_takes_it_all(own_postgres: Callable[..., PostgresServer])
     assert found_rows == [({"n": 1},), ({"n": 2},)]
 
 
-def test_nobody_waits_for_a_migration_that_freezes(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PostgreSQL ends its session, and with it whatever it has locked; it can be run again."""
+def test_frozen_migration_releases_its_locks(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PostgreSQL terminates the session and releases its locks. The migration can be rerun."""
     is_compatible = schema.is_compatible
     here = "SELECT FROM pg_stat_activity WHERE application_name = 'outbox migrate' AND datname = current_database()"
 

@@ -1,4 +1,4 @@
-"""Pauses between tries while a server is away."""
+"""Retry backoff while a server is unavailable."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from outbox.relay import _worth_retrying as worth_the_relays_retry
 from outbox.retry import Stop, retry_until_done
 
 
-class Hurried(Stop):
-    """Writes down how long it was to wait, and does not."""
+class RecordingStop(Stop):
+    """Records requested delays without waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,8 +26,8 @@ class Hurried(Stop):
 
 
 def pauses(tries: int) -> list[float]:
-    """Between so many tries, of which the last one succeeds."""
-    stopping, left = Hurried(), iter(range(tries, 0, -1))
+    """Return the delays between attempts, of which the last succeeds."""
+    stopping, left = RecordingStop(), iter(range(tries, 0, -1))
 
     def call() -> None:
         if next(left) > 1:
@@ -47,11 +47,11 @@ def pauses(tries: int) -> list[float]:
         (SettingsError("wrong"), False), (KeyError("a mistake of ours"), False),
     ],
 )  # fmt: skip
-def test_a_relay_tries_again_what_may_mend_itself(error: Exception, again: bool) -> None:
+def test_relay_retries_transient_errors(error: Exception, again: bool) -> None:
     assert worth_the_relays_retry(error) is again
 
 
-def test_o_51_pauses_grow_to_the_longest_and_no_two_processes_keep_in_step() -> None:
+def test_o_51_backoff_grows_to_the_maximum_with_jitter() -> None:
     many = [pauses(40) for _ in range(50)]
     for found in many:
         for number, pause in enumerate(found):
@@ -62,7 +62,7 @@ def test_o_51_pauses_grow_to_the_longest_and_no_two_processes_keep_in_step() -> 
     assert len({round(sum(found), 1) for found in many}) > 5, "nor do they come back together"
 
 
-def test_who_is_stopped_in_an_outage_does_not_say_that_he_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_stop_during_an_outage_does_not_log_recovery(caplog: pytest.LogCaptureFixture) -> None:
     def call(stopping: Stop, *, stops: bool) -> None:
         if not caplog.records:
             raise ConnectionError
@@ -71,10 +71,15 @@ def test_who_is_stopped_in_an_outage_does_not_say_that_he_goes_on(caplog: pytest
 
     for stops in (False, True):
         caplog.clear()
-        stopping = Hurried()
+        stopping = RecordingStop()
         retry_until_done(
-            partial(call, stopping, stops=stops), worth_retrying=lambda _: True, longest_pause_seconds=1.0, stopping=stopping,
-            failed=lambda _: None, log=logging.getLogger("test"), who="test",
-        )  # fmt: skip
+            partial(call, stopping, stops=stops),
+            worth_retrying=lambda _: True,
+            longest_pause_seconds=1.0,
+            stopping=stopping,
+            failed=lambda _: None,
+            log=logging.getLogger("test"),
+            who="test",
+        )
         actions = [vars(record)["action"] for record in caplog.records]
         assert actions == (["test_waits"] if stops else ["test_waits", "test_goes_on"])

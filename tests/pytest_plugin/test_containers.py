@@ -16,7 +16,7 @@ from tests.support.paths import ROOT
 
 
 def test_servers_answer(database_url: str, redis_url: str, prefix: str) -> None:
-    """Whatever servers this run has: the tables are there, and a key comes back."""
+    """The servers have the tables and can store a key."""
     with psycopg.connect(database_url) as connection:
         assert connection.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
     with redis.Redis.from_url(redis_url) as client:
@@ -43,7 +43,7 @@ def test_servers_are_containers_when_asked_for() -> None:
 
 
 def in_containers(test: str) -> subprocess.CompletedProcess[str]:
-    """Run one test in a pytest of its own that has no addresses and asks for containers."""
+    """Run one test in a pytest subprocess with containers enabled and no server URLs."""
     env = {
         k: v for k, v in os.environ.items() if k not in ("DATABASE_URL", "REDIS_URL") and not k.startswith("PYTEST_")
     }

@@ -1,4 +1,4 @@
-"""What PostgreSQL's catalog says, for tests."""
+"""PostgreSQL catalog queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Test support: drivers."""
+"""Connections for every supported driver."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def dialect(url: str) -> str:
 
 @contextmanager
 def opened(kind: str, url: str, **options: Any) -> Iterator[Any]:
-    """What `record` takes, in a transaction that is rolled back unless the test commits it."""
+    """Open a connection for `record`, in a transaction that rolls back unless committed."""
     if kind == "psycopg":
         with psycopg.connect(url, **options) as connection:
             yield connection
@@ -66,7 +66,7 @@ async def opened_async(kind: str, url: str, **options: Any) -> AsyncIterator[Any
 
 
 class Doing:
-    """One way to write for every kind: `do` awaits what is awaitable and passes on the rest."""
+    """A common interface for sync and async connections."""
 
     def __init__(self, kind: str, handle: Any) -> None:
         self.kind, self.handle, self.is_async = kind, handle, kind.startswith("async")

@@ -1,4 +1,4 @@
-"""Test support: partitions."""
+"""Relay runs for partition tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.relay_harness import RelayHarness, drain
 
 
 def relay(bench: RelayHarness, rounds: int = 2, **options: object) -> None:
-    """A relay whose every look is due, from start to end; what is published counts as old at once."""
+    """Run a relay with all periodic tasks due. Published events expire immediately."""
     made = bench.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(rounds):
         made._partitions_due = 0.0

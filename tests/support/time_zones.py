@@ -1,4 +1,4 @@
-"""Test support: time zones."""
+"""Time zone overrides."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture(params=["Asia/Kolkata", "America/New_York"])
 def process_time_zone(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The time zone of this process meanwhile."""
+    """Temporarily set the process time zone."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", request.param)
         time.tzset()

@@ -1,4 +1,4 @@
-"""A user's project in a folder of its own, with a pytest of its own that finds our plugin as users' do."""
+"""A temporary user project that loads the pytest plugin through its entry point."""
 
 from __future__ import annotations
 

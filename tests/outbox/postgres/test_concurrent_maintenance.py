@@ -1,4 +1,4 @@
-"""Many processes look after the same tables at once: nobody waits for nobody for long, and no deadlock."""
+"""Concurrent maintenance causes neither long lock waits nor deadlocks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from outbox.store import Store
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually, fault_seconds, flush_statistics
 
-#: Sessions that have been waiting for a lock for longer than anybody may hold one that others need, and all sessions.
+#: Counts sessions with excessive lock waits, and all sessions.
 _SAMPLES = """
     SELECT count(*) FILTER (WHERE EXISTS (
-               SELECT FROM pg_locks l WHERE l.pid = s.pid AND waitstart < clock_timestamp() - interval '200 ms')), count(*)
+               SELECT FROM pg_locks l WHERE l.pid = s.pid
+                AND waitstart < clock_timestamp() - interval '200 ms')), count(*)
     FROM pg_stat_activity s WHERE datname = current_database() AND pid <> pg_backend_pid()
 """
 
@@ -35,9 +36,10 @@ def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarne
 @pytest.mark.long
 @pytest.mark.timeout(500)
 def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) -> None:
-    """Ten seconds instead of five minutes, at the case's 50 events/s; but the cleaners do not rest, and nothing is kept, so
-    that there is as much to drop and to make as there can be. So somebody always waits for some milliseconds, and what is
-    counted are those who wait for longer."""
+    """Run for ten seconds instead of five minutes, at 50 events per second.
+
+    Continuous cleanup without retention maximizes contention. Brief waits are expected, so only long ones count.
+    """
     stop = Stop()
     threads: list[threading.Thread] = []
     failures: list[BaseException] = []
@@ -76,7 +78,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) 
                 bench.fill(1000)  # one partition more
             time.sleep(0.05)
         assert failures == []
-        # One moment may show them all on a busy machine; a pile stays.
+        # A busy machine can spike one sample; a lock queue persists.
         assert sum(waiting > 2 for waiting, _ in samples) <= len(samples) / 20
         assert max(sessions for _, sessions in samples) <= 11 + len(threads)
         eventually(lambda: set(bench.outbox()) <= set(bench.ids()), 20)
@@ -89,7 +91,7 @@ _DEADLOCKS = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_dat
 
 
 def _clean(bench: RelayHarness, stop: Stop) -> None:
-    """What relays and consumers do every minute, without a pause, on a connection of its own."""
+    """Run relay and consumer maintenance continuously on a separate connection."""
     store, ledger = Store(), Ledger("ledger")
     with schemas.connect(bench.database_url, "cleaner", autocommit=True) as connection:
         while not stop.is_set():
@@ -104,7 +106,7 @@ def _clean(bench: RelayHarness, stop: Stop) -> None:
             time.sleep(0.01)
 
 
-def test_the_sample_sees_a_session_that_waits(bench: RelayHarness) -> None:
+def test_sampling_detects_a_blocked_session(bench: RelayHarness) -> None:
     with psycopg.connect(bench.database_url) as held, psycopg.connect(bench.database_url) as waits:
         held.execute("LOCK TABLE public.outbox")
         thread = threading.Thread(target=lambda: waits.execute("LOCK TABLE public.outbox"))

@@ -1,4 +1,4 @@
-"""What persons do to partitions: nothing ends for it, nothing of theirs is dropped, and the log says what to do."""
+"""Maintenance tolerates and logs manual partition changes, and never drops unmanaged partitions."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def names(bench: RelayHarness, table: str = "outbox") -> list[str]:
     return existing_partitions(bench.db, "public", table)
 
 
-def said(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Actions about partitions that were logged, but that some were made."""
+def logged_actions(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the logged partition actions, except successful creation."""
     actions = [getattr(record, "action", "") for record in caplog.records]
     return [action for action in actions if "partition" in action and action != "partitions_made"]
 
 
 def consume(bench: RelayHarness, rounds: int = 2) -> None:
-    """A worker from start to end that looks after the ledger in every round."""
+    """Run a worker that maintains the ledger on every iteration."""
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     worker = Worker(ledger, ConsumerSettings(**given, block_seconds=0.01))  # type: ignore[arg-type]
     for _ in range(rounds):
@@ -63,7 +63,7 @@ def consume(bench: RelayHarness, rounds: int = 2) -> None:
     worker.close()
 
 
-def test_a_detached_partition_ends_no_relay_and_is_said_once(
+def test_detached_partition_is_logged_once_and_relay_continues(
     bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.write(1)
@@ -72,7 +72,7 @@ def test_a_detached_partition_ends_no_relay_and_is_said_once(
     bench.fill(1500)
     caplog.clear()
     relay(bench, rounds=4)
-    assert said(caplog) == ["partition_detached"]
+    assert logged_actions(caplog) == ["partition_detached"]
     assert names(bench) == [
         "outbox_0_1000", "outbox_1000_2000", "outbox_2000_3000", "outbox_4000_5000", "outbox_default"
     ]  # fmt: skip
@@ -82,9 +82,7 @@ def test_a_detached_partition_ends_no_relay_and_is_said_once(
     assert bench.one("SELECT count(*) FROM ONLY public.outbox_default") == 502, "of the range that is left out"
 
 
-def test_partitions_of_anothers_making_are_used_and_gone_around(
-    bench: RelayHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unmanaged_partitions_are_used_without_overlap(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """Other names, another width in the middle, one far away, one in another schema, an open end."""
     bench.db.execute("""
         CREATE SCHEMA attic;
@@ -106,14 +104,14 @@ def test_partitions_of_anothers_making_are_used_and_gone_around(
     (found,) = [f for f in doctor.examine(bench.settings()) if f.code == "foreign-partitions"]
     assert "attic.outbox_0_1000" in found.what
     assert "5 partitions" in found.what
-    assert said(caplog) == []
+    assert logged_actions(caplog) == []
     age(bench)
     relay(bench)
     dropped = {"outbox_1000_1500", "outbox_1700_2000"}
     assert set(made) - set(names(bench)) == dropped, "only what bears our name for its bounds"
 
 
-def test_a_default_partition_that_is_missing_is_said_and_partitions_are_made_all_the_same(
+def test_missing_default_partition_is_logged_and_creation_continues(
     bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.write(3)
@@ -151,12 +149,13 @@ def test_a_server_that_refuses_partitions_stops_nothing(bench: RelayHarness, cap
     bench.db.execute("""
         CREATE FUNCTION public.refuse() RETURNS event_trigger LANGUAGE plpgsql AS
             $$ BEGIN RAISE EXCEPTION 'not in this house'; END $$;
-        CREATE EVENT TRIGGER house_rule ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION public.refuse()
+        CREATE EVENT TRIGGER house_rule ON ddl_command_start WHEN TAG IN ('CREATE TABLE')
+                EXECUTE FUNCTION public.refuse()
     """)
     bench.write(3)
     relay(bench, rounds=3)
     consume(bench, rounds=3)
-    assert said(caplog) == ["partition_refused"] * 2, "one says the relay, one the consumer"
+    assert logged_actions(caplog) == ["partition_refused"] * 2, "one says the relay, one the consumer"
     assert all("not in this house" in r.getMessage() for r in caplog.records if "partition_" in str(vars(r)["action"]))
     assert len(bench.effects()) == 3
     store = Store()
@@ -167,12 +166,11 @@ def test_a_server_that_refuses_partitions_stops_nothing(bench: RelayHarness, cap
 
 
 @pytest.mark.long
-def test_a_partition_that_cannot_be_attached_in_time_is_tried_less_and_less_often(
-    bench: RelayHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    """As beside a default partition of many millions of rows: PostgreSQL looks through it, and writers wait."""
+def test_attach_timeouts_back_off(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+    """Simulates a large default partition, whose scan blocks writers."""
     bench.db.execute("""
-        CREATE FUNCTION public.slowly() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(5); RETURN NULL; END $$;
+        CREATE FUNCTION public.slowly() RETURNS trigger LANGUAGE plpgsql
+                AS $$ BEGIN PERFORM pg_sleep(5); RETURN NULL; END $$;
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
     store, took = Store(), []
@@ -188,10 +186,10 @@ def test_a_partition_that_cannot_be_attached_in_time_is_tried_less_and_less_ofte
         store.make_partitions(bench.db, 1000, 3)
         pauses.append(store._partitions._due - time.monotonic())
     assert [round(pause) for pause in pauses] == [10, 20, 40, 80]
-    assert said(caplog) == ["partition_too_slow"]
+    assert logged_actions(caplog) == ["partition_too_slow"]
 
 
-def test_a_partition_that_something_depends_on_keeps_no_other_one(
+def test_partition_with_dependents_does_not_block_retention(
     bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     Store().make_partitions(bench.db, 1000, 3)
@@ -200,14 +198,12 @@ def test_a_partition_that_something_depends_on_keeps_no_other_one(
     relay(bench)
     age(bench)
     relay(bench)
-    assert said(caplog) == ["partition_kept"]
+    assert logged_actions(caplog) == ["partition_kept"]
     assert [name for name in names(bench) if name < "outbox_3"] == ["outbox_0_1000"]
 
 
-def test_what_is_detached_with_events_that_redis_lost_holds_nothing_up(
-    bench: RelayHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Nobody has acknowledged them, and Redis has lost its stream: the batches lack events, and the rest is published."""
+def test_detached_events_do_not_block_republishing(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+    """Redis loses unacknowledged events whose partition is detached. The remaining events are published."""
     Store().make_partitions(bench.db, 1000, 3)
     bench.transport().open(ledger.name, [TOPIC])
     bench.fill(1500)
@@ -224,7 +220,7 @@ def test_what_is_detached_with_events_that_redis_lost_holds_nothing_up(
     assert "rows_missing" not in {getattr(r, "action", "") for r in caplog.records}, "and nothing is published again"
 
 
-def test_the_ledgers_partitions_of_anothers_making(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+def test_ledger_tolerates_unmanaged_partitions(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """The newest is detached, one of another name is attached, and one by hand whose bounds are within milliseconds."""
     bench.write(3)
     relay(bench)
@@ -242,7 +238,7 @@ def test_the_ledgers_partitions_of_anothers_making(bench: RelayHarness, caplog: 
     bench.write(3)
     relay(bench)
     consume(bench, rounds=3)
-    assert said(caplog) == ["partition_detached"]
+    assert logged_actions(caplog) == ["partition_detached"]
     assert len(bench.effects()) == 6
     assert Ledger("ledger").make_partitions(bench.db, 7, 8) > 2, "the rest is made"
     names_now = names(bench, "processed_messages")
@@ -260,7 +256,7 @@ def test_a_ledger_without_a_default_partition(bench: RelayHarness, caplog: pytes
     bench.write(3)
     relay(bench)
     consume(bench)
-    assert said(caplog) == ["default_partition_missing"]
+    assert logged_actions(caplog) == ["default_partition_missing"]
     assert len(bench.effects()) == 3, "ids of today have a partition of their own"
     settings = ConsumerSettings(database_url=bench.database_url, redis_url=bench.redis_url, key_prefix=bench.prefix)
     (found,) = [f for f in consumer_doctor.examine(ledger, settings) if f.code == "default-partition-missing"]
@@ -277,7 +273,7 @@ def test_a_ledger_without_a_default_partition(bench: RelayHarness, caplog: pytes
     worker.close()
 
 
-def test_a_partition_of_another_owner_is_passed_over(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+def test_partition_of_another_owner_is_skipped(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     role = f"relay_{secrets.token_hex(4)}"
     bench.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")  # type: ignore[arg-type]
     try:
@@ -300,7 +296,7 @@ def test_a_partition_of_another_owner_is_passed_over(bench: RelayHarness, caplog
         bench.db.execute(f"DROP OWNED BY {role} CASCADE; DROP ROLE {role}")  # type: ignore[arg-type]
 
 
-def test_what_is_detached_at_the_last_moment_is_not_dropped(bench: RelayHarness) -> None:
+def test_concurrently_detached_partition_is_not_dropped(bench: RelayHarness) -> None:
     Store().make_partitions(bench.db, 1000, 1)
     asked: list[Partition] = []
 
@@ -333,10 +329,10 @@ def test_another_tablespace_makes_no_difference(
         assert "outbox_0_1000" not in names(bench), "it is ours all the same"
 
 
-def test_partitions_are_left_to_the_one_that_makes_or_drops_them(
+def test_maintenance_is_skipped_while_another_process_holds_the_lock(
     bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The other is halfway: it holds the lock that says so."""
+    """Another process holds the advisory lock."""
     store, partitions = Store(), Partitions("public", "outbox", "position")
     assert store.make_partitions(bench.db, 1000, 3) == 4
     with bench.connect() as other:
@@ -347,14 +343,14 @@ def test_partitions_are_left_to_the_one_that_makes_or_drops_them(
         other.rollback()
     assert store.make_partitions(bench.db, 1000, 5) == 2
     assert partitions.drop_oldest(bench.db, lambda found: True) == "outbox_0_1000"
-    assert said(caplog) == []
+    assert logged_actions(caplog) == []
 
 
 @pytest.mark.parametrize("at", ["_owner", "present"], ids=["making one", "dropping one"])
 def test_writers_do_not_wait_for_a_process_that_freezes(
     bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
-    """It has the lock that everybody's writing waits for. PostgreSQL ends its session; when it goes on, it begins anew."""
+    """PostgreSQL terminates the session that blocks writers. The process retries when it resumes."""
     bench.db.execute("SET statement_timeout = '20s'")
     partitions, frozen = Partitions("public", "outbox", "position"), []
 

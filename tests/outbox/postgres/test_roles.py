@@ -1,4 +1,4 @@
-"""The roles that `outbox roles` and `consumer roles` print: each can do its work, and nothing else."""
+"""The roles from `outbox roles` and `consumer roles` have exactly the privileges they need."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, clerk
 KINDS = ("writer", "relay", "consumer", "operator", "monitor")
 
 
-class Office(RelayHarness):
-    """A bench whose people and processes have roles of their own: two of each kind, since roles are shared."""
+class RoleEnvironment(RelayHarness):
+    """A test environment with two login users per role."""
 
     def __init__(self, *where: str) -> None:
         super().__init__(*where)
@@ -56,12 +56,12 @@ class Office(RelayHarness):
             self.db.execute(made.stdout)
 
     def url(self, who: str) -> str:
-        """The database's address for ``relay1``, …"""
+        """Return the database URL for a user such as ``relay1``."""
         parts = urlsplit(self.database_url)
         return parts._replace(netloc=f"{self.name}_{who}:{self.name}@{parts.hostname}:{parts.port}").geturl()
 
     def may(self, who: str, statement: str) -> bool:
-        """Whether the role may do this; nothing of it stays."""
+        """Return whether the role may execute the statement, and roll it back."""
         with psycopg.connect(self.url(who)) as connection:
             try:
                 connection.execute(statement)
@@ -72,7 +72,7 @@ class Office(RelayHarness):
         return True
 
     def run(self, who: str, command: Any, *arguments: str) -> int:
-        """The exit code of a command of that person's; what it says is shown where a test fails."""
+        """Run a command as a user and return its exit code. Output is shown on failure."""
         environment = {"DATABASE_URL": self.url(who), "REDIS_URL": self.redis_url, "OUTBOX_KEY_PREFIX": self.prefix}
         ended = CliRunner().invoke(command, arguments, env=environment)
         print(who, *arguments, ended.output, ended.exception)
@@ -84,16 +84,16 @@ class Office(RelayHarness):
 
 
 @pytest.fixture
-def office(database_url: str, redis_url: str, prefix: str) -> Iterator[Office]:
-    with Office(database_url, redis_url, prefix) as made:
+def role_env(database_url: str, redis_url: str, prefix: str) -> Iterator[RoleEnvironment]:
+    with RoleEnvironment(database_url, redis_url, prefix) as made:
         try:
             yield made
         finally:
             made.leave()
 
 
-def not_well(findings: list[Finding]) -> dict[str, str]:
-    """What is about rights, or keeps others from being looked at."""
+def privilege_findings(findings: list[Finding]) -> dict[str, str]:
+    """Return the findings that concern privileges or prevent other checks."""
     return {found.code: found.what for found in findings
             if found.level != "ok" and found.code in RIGHTS | {"database-unavailable", "schema-revision"}}  # fmt: skip
 
@@ -101,39 +101,39 @@ def not_well(findings: list[Finding]) -> dict[str, str]:
 RIGHTS = {"database-rights", "upkeep-rights", "partition-rights", "foreign-partitions", "sessions-hidden"}
 
 
-def test_each_does_its_work_and_the_doctors_miss_nothing(office: Office) -> None:
-    with psycopg.connect(office.url("writer1")) as connection:
-        ids = office.write(20, connection)
-    engine = create_engine(office.url("writer2").replace("postgresql:", "postgresql+psycopg:"))
+def test_roles_have_sufficient_privileges(role_env: RoleEnvironment) -> None:
+    with psycopg.connect(role_env.url("writer1")) as connection:
+        ids = role_env.write(20, connection)
+    engine = create_engine(role_env.url("writer2").replace("postgresql:", "postgresql+psycopg:"))
     with engine.begin() as alchemy:
-        record(alchemy, event := office.event())
+        record(alchemy, event := role_env.event())
     engine.dispose()
-    with psycopg.connect(office.url("writer2")) as connection:
+    with psycopg.connect(role_env.url("writer2")) as connection:
         (other,) = connection.execute("SELECT public.outbox_record(%s, 'credited', '{}', 'A', 99)", (TOPIC,)).fetchone()
-    assert drain(office.relay(database_url=office.url("relay1"))).published == 22
-    consume(office, "consumer1")
-    assert office.effects() == Counter([*ids, str(event.id), str(other)])
-    assert not_well(doctor.examine(office.settings(database_url=office.url("relay1")))) == {}
-    for settings in (office.settings(database_url=office.url("relay1")), consumer_settings(office, "consumer1")):
+    assert drain(role_env.relay(database_url=role_env.url("relay1"))).published == 22
+    consume(role_env, "consumer1")
+    assert role_env.effects() == Counter([*ids, str(event.id), str(other)])
+    assert privilege_findings(doctor.examine(role_env.settings(database_url=role_env.url("relay1")))) == {}
+    for settings in (role_env.settings(database_url=role_env.url("relay1")), consumer_settings(role_env, "consumer1")):
         shown = Metrics(settings).render()[0]
         assert b'outbox_server_up{server="postgresql"} 1.0' in shown
         assert (b'outbox_dead_letters{consumer="ledger"' in shown) == isinstance(settings, ConsumerSettings)
-    found = consumer_doctor.examine(ledger, consumer_settings(office, "consumer1", dead_letter_retention_days=30))
-    assert set(not_well(found)) == {"sessions-hidden"}, "handlers do not see others' statements"
+    found = consumer_doctor.examine(ledger, consumer_settings(role_env, "consumer1", dead_letter_retention_days=30))
+    assert set(privilege_findings(found)) == {"sessions-hidden"}, "handlers do not see others' statements"
 
 
-def consumer_settings(office: Office, who: str, **options: Any) -> ConsumerSettings:
+def consumer_settings(role_env: RoleEnvironment, who: str, **options: Any) -> ConsumerSettings:
     return ConsumerSettings(
-        database_url=office.url(who),
-        redis_url=office.redis_url,
-        key_prefix=office.prefix,
+        database_url=role_env.url(who),
+        redis_url=role_env.redis_url,
+        key_prefix=role_env.prefix,
         block_seconds=0.01,
         **options,
     )
 
 
-def consume(office: Office, who: str, consumer: Consumer = ledger) -> None:
-    worker = Worker(consumer, consumer_settings(office, who))
+def consume(role_env: RoleEnvironment, who: str, consumer: Consumer = ledger) -> None:
+    worker = Worker(consumer, consumer_settings(role_env, who))
     try:
         while worker.run_once():
             pass
@@ -141,46 +141,46 @@ def consume(office: Office, who: str, consumer: Consumer = ledger) -> None:
         worker.close()
 
 
-def test_a_house_that_lets_nobody_call_any_function(office: Office) -> None:
-    """It takes that right from everybody after each migration, say: events are recorded, and partitions made."""
-    office.db.execute("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC")
-    with psycopg.connect(office.url("writer1")) as connection:
-        office.write(1, connection)
-    assert drain(office.relay(database_url=office.url("relay1"), partition_rows=1000)).published == 1
-    assert office.one("SELECT to_regclass('public.outbox_0_1000') IS NOT NULL")
+def test_roles_work_without_public_execute(role_env: RoleEnvironment) -> None:
+    """Recording and partition creation work when EXECUTE is revoked from PUBLIC."""
+    role_env.db.execute("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC")
+    with psycopg.connect(role_env.url("writer1")) as connection:
+        role_env.write(1, connection)
+    assert drain(role_env.relay(database_url=role_env.url("relay1"), partition_rows=1000)).published == 1
+    assert role_env.one("SELECT to_regclass('public.outbox_0_1000') IS NOT NULL")
 
 
-def test_partitions_made_by_one_are_everybodys(office: Office) -> None:
-    """They belong to the role, whoever has made them: the other one drops them, and writers and readers see no difference."""
-    office.write(1)
-    relay(office, database_url=office.url("relay1"))
-    office.fill(1500)
-    relay(office, database_url=office.url("relay1"))
-    made = partitions(office, "outbox")
+def test_partitions_are_owned_by_the_shared_role(role_env: RoleEnvironment) -> None:
+    """The role owns the partitions, so any member can drop them. Readers and writers are unaffected."""
+    role_env.write(1)
+    relay(role_env, database_url=role_env.url("relay1"))
+    role_env.fill(1500)
+    relay(role_env, database_url=role_env.url("relay1"))
+    made = partitions(role_env, "outbox")
     assert made.keys() > {"outbox_0_1000", "outbox_1000_2000"}
-    assert set(made.values()) == {f"{office.name}_relay"}
-    with psycopg.connect(office.url("writer1")) as connection:
-        office.write(1, connection)
-    assert office.run("monitor1", app, "status") == 0
-    age(office)
-    relay(office, database_url=office.url("relay2"))
-    assert "outbox_0_1000" not in partitions(office, "outbox")
-    assert not_well(doctor.examine(office.settings(database_url=office.url("relay2")))) == {}
-    consume(office, "consumer1")
-    assert set(partitions(office, "processed_messages").values()) == {f"{office.name}_consumer"}
+    assert set(made.values()) == {f"{role_env.name}_relay"}
+    with psycopg.connect(role_env.url("writer1")) as connection:
+        role_env.write(1, connection)
+    assert role_env.run("monitor1", app, "status") == 0
+    age(role_env)
+    relay(role_env, database_url=role_env.url("relay2"))
+    assert "outbox_0_1000" not in partitions(role_env, "outbox")
+    assert privilege_findings(doctor.examine(role_env.settings(database_url=role_env.url("relay2")))) == {}
+    consume(role_env, "consumer1")
+    assert set(partitions(role_env, "processed_messages").values()) == {f"{role_env.name}_consumer"}
 
 
-def partitions(office: Office, table: str) -> dict[str, str]:
+def partitions(role_env: RoleEnvironment, table: str) -> dict[str, str]:
     """Names and owners."""
     return dict(
-        office.db.execute(
+        role_env.db.execute(
             "SELECT c.relname, c.relowner::regrole::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid "
             "WHERE inhparent = to_regclass(%s)", (f"public.{table}",),
         ).fetchall()
     )  # fmt: skip
 
 
-#: What a role is not to do, by what it would be good for.
+#: Forbidden statements, by purpose.
 REFUSED = {
     "writer": {
         "read events": "SELECT data FROM public.outbox",
@@ -222,37 +222,42 @@ REFUSED = {
 }  # fmt: skip
 
 
-def test_nobody_does_what_is_not_his(office: Office) -> None:
-    if office.db.info.server_version < 150_000:  # as docs/operations/roles.md says
-        office.db.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+def test_roles_have_no_excess_privileges(role_env: RoleEnvironment) -> None:
+    if role_env.db.info.server_version < 150_000:  # as docs/operations/roles.md says
+        role_env.db.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
     for kind, wishes in REFUSED.items():
-        assert [what for what, statement in wishes.items() if office.may(f"{kind}1", statement)] == [], kind
-    office.db.execute(f"GRANT {office.name}_writer TO {office.name}_consumer1")
-    assert office.may("consumer1", REFUSED["consumer"]["record"]), "a consumer that records gets both"
-    assert not office.may("consumer1", REFUSED["consumer"]["read the outbox"])
-    office.db.execute(f"GRANT ALL ON public.outbox_batch TO {office.name}_monitor")
-    assert office.may("monitor1", "DELETE FROM public.outbox_batch")
-    office.make_roles()
-    assert not office.may("monitor1", "DELETE FROM public.outbox_batch"), "run again, it takes what is too much"
+        assert [what for what, statement in wishes.items() if role_env.may(f"{kind}1", statement)] == [], kind
+    role_env.db.execute(f"GRANT {role_env.name}_writer TO {role_env.name}_consumer1")
+    assert role_env.may("consumer1", REFUSED["consumer"]["record"]), "a consumer that records gets both"
+    assert not role_env.may("consumer1", REFUSED["consumer"]["read the outbox"])
+    role_env.db.execute(f"GRANT ALL ON public.outbox_batch TO {role_env.name}_monitor")
+    assert role_env.may("monitor1", "DELETE FROM public.outbox_batch")
+    role_env.make_roles()
+    assert not role_env.may("monitor1", "DELETE FROM public.outbox_batch"), "run again, it takes what is too much"
 
 
-def test_people_look_and_put_in_order(office: Office) -> None:
-    first, *_ = office.write(3)
-    with office.connect() as connection:
+def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) -> None:
+    first, *_ = role_env.write(3)
+    with role_env.connect() as connection:
         record(
             connection, later := Job(queue=TOPIC, type="credited", payload=1, run_at=datetime(2100, 1, 1, tzinfo=UTC))
         )
-    office.redis.xadd(office.key(), {"id": "nonsense"})
-    publisher = office.relay()
+    role_env.redis.xadd(role_env.key(), {"id": "nonsense"})
+    publisher = role_env.relay()
     drain(publisher)
-    consume(office, "consumer1")
-    consume(office, "consumer1", clerk)
+    consume(role_env, "consumer1")
+    consume(role_env, "consumer1", clerk)
     drain(publisher)
     looks = [
-        (app, "status"), (app, "queues"), (app, "trace", first), (consumer_app, "status", ledger.name), (consumer_app, "dead", "list", ledger.name),
-        (consumer_app, "dead", "show", ledger.name, "1"), (consumer_app, "waiting", ledger.name),
+        (app, "status"),
+        (app, "queues"),
+        (app, "trace", first),
+        (consumer_app, "status", ledger.name),
+        (consumer_app, "dead", "list", ledger.name),
+        (consumer_app, "dead", "show", ledger.name, "1"),
+        (consumer_app, "waiting", ledger.name),
         (consumer_app, "reconcile", "tests.support.relay_harness:ledger", "--grace=0"),
-    ]  # fmt: skip
+    ]
     acts = [
         (app, "new-epoch", "--yes"),
         (consumer_app, "dead", "requeue", ledger.name, "--all", "--yes"),
@@ -261,16 +266,16 @@ def test_people_look_and_put_in_order(office: Office) -> None:
         (app, "replay", "--yes"), (app, "drop-group", ledger.name, "--yes", "--force"),
     ]  # fmt: skip
     for who in ("monitor1", "operator1"):
-        assert [look[1:] for look in looks if office.run(who, *look) != 0] == []
-    assert [act[1:] for act in acts[:4] if office.run("monitor1", *act) == 0] == []
-    assert [act[1:] for act in acts if office.run("operator1", *act) != 0] == []
+        assert [look[1:] for look in looks if role_env.run(who, *look) != 0] == []
+    assert [act[1:] for act in acts[:4] if role_env.run("monitor1", *act) == 0] == []
+    assert [act[1:] for act in acts if role_env.run("operator1", *act) != 0] == []
 
 
 @pytest.mark.parametrize("version", sorted(postgres_servers()))  # roles have other rules from 16 on
-def test_the_owner_of_the_database_makes_them_and_migrates_on(
+def test_database_owner_can_create_roles_and_still_migrate(
     version: str, own_postgres: Callable[..., PostgresServer]
 ) -> None:
-    """No superuser: as it is with servers that others run. In a schema whose name wants quotes."""
+    """Runs without a superuser, as on managed servers, in a schema whose name needs quoting."""
     server = own_postgres(binaries=postgres_servers()[version])
     with psycopg.connect(server.url, autocommit=True) as admin:
         admin.execute("CREATE ROLE dba LOGIN CREATEROLE")
@@ -300,7 +305,7 @@ def test_the_owner_of_the_database_makes_them_and_migrates_on(
 
 
 @pytest.mark.parametrize("prefix", ["a b", 'a"; DROP TABLE x; --', "pg_mine", "Outbox", "", "a" * 60])
-def test_o_94_prefixes_that_are_no_plain_names_are_refused(prefix: str) -> None:
+def test_o_94_invalid_role_prefixes_are_rejected(prefix: str) -> None:
     made = CliRunner().invoke(app, ["roles", "--prefix", prefix])
     assert made.exit_code != 0
     assert made.stdout == ""

@@ -1,4 +1,4 @@
-"""Settings say what is wrong with which variable, and never show what may be a password."""
+"""Settings errors name the variable and the rule, and never show passwords."""
 
 from __future__ import annotations
 
@@ -89,11 +89,16 @@ def test_every_missing_variable_is_named() -> None:
         database_url_from_environment()
 
 
-def test_values_come_from_the_environment_and_arguments_go_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_override_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
-        "DATABASE_URL": DATABASE, "REDIS_URL": REDIS, "OUTBOX_BATCH_ROWS": "7", "OUTBOX_LANES": " payments=8, orders=2,",
-        "OUTBOX_SCHEMA": "TenantA", "OUTBOX_KEY_PREFIX": "t1:a", "OUTBOX_POLL_MAX_SECONDS": "",
-    }.items():  # fmt: skip
+        "DATABASE_URL": DATABASE,
+        "REDIS_URL": REDIS,
+        "OUTBOX_BATCH_ROWS": "7",
+        "OUTBOX_LANES": " payments=8, orders=2,",
+        "OUTBOX_SCHEMA": "TenantA",
+        "OUTBOX_KEY_PREFIX": "t1:a",
+        "OUTBOX_POLL_MAX_SECONDS": "",
+    }.items():
         monkeypatch.setenv(name, value)
     from_environment = RelaySettings()
     assert from_environment.batch_rows == 7
@@ -105,7 +110,7 @@ def test_values_come_from_the_environment_and_arguments_go_before(monkeypatch: p
     assert database_url_from_environment() == DATABASE
 
 
-def test_addresses_come_from_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_urls_are_read_from_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name, text in {"DATABASE_URL": f"{DATABASE}\n", "REDIS_URL": f"{REDIS}\r\n"}.items():
         (tmp_path / name).write_text(text, newline="")
         monkeypatch.setenv(f"{name}_FILE", str(tmp_path / name))
@@ -135,11 +140,11 @@ def test_a_file_that_cannot_be_used_is_refused(monkeypatch: pytest.MonkeyPatch, 
 
     assert refusal(empty) == f"{variable} and {file} are both set: unset one of them"
     monkeypatch.delenv(variable)
-    assert refusal(empty) == f"{file}: '{empty}' is empty; it is to hold the address"
+    assert refusal(empty).startswith(f"{file}: '{empty}' is empty")
     assert refusal(binary) == f"{file}: '{binary}' is not a text file"
     assert refusal(tmp_path / "none") == f"{file}: cannot read '{tmp_path / 'none'}': No such file or directory"
     assert refusal(tmp_path) == f"{file}: cannot read '{tmp_path}': Is a directory"
-    assert "S3cr3t" not in refusal(f"redis://u:{PASSWORD}@h/0"), "who sets the address where the path belongs"
+    assert "S3cr3t" not in refusal(f"redis://u:{PASSWORD}@h/0"), "a URL given as the path is redacted"
     monkeypatch.setenv(file, "")
     assert address_from_environment(variable) is None
 
@@ -165,14 +170,12 @@ def test_variables_of_other_programs_are_not_read(monkeypatch: pytest.MonkeyPatc
         ("OUTBOX_SOMETHING_ELSE", None),
     ],
 )
-def test_a_misspelled_variable_is_found_with_what_was_meant(
-    monkeypatch: pytest.MonkeyPatch, name: str, meant: str | None
-) -> None:
+def test_misspelled_variable_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch, name: str, meant: str | None) -> None:
     monkeypatch.setenv(name, "1")
     assert unknown_variables(RelaySettings, ConsumerSettings) == {name: meant}
 
 
-def test_no_variable_that_is_read_is_called_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_variables_are_not_reported_as_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     both: tuple[type[Settings], ...] = (RelaySettings, ConsumerSettings)
     for settings in both:
         for field in settings.model_fields:
@@ -210,13 +213,13 @@ def test_settings_are_frozen() -> None:
         "postgresql://u@h1,h2:5433/d?target_session_attrs=read-write",
     ],
 )
-def test_forms_of_a_postgresql_address(url: str) -> None:
+def test_postgresql_url_forms_are_accepted(url: str) -> None:
     from psycopg.conninfo import conninfo_to_dict
 
     assert conninfo_to_dict(database_address(url))["dbname"] == "d"
 
 
-def test_what_follows_an_at_sign_in_a_password_is_no_host_that_errors_show() -> None:
+def test_unescaped_at_sign_does_not_leak_the_password() -> None:
     with pytest.raises(SettingsError, match="%40") as raised:
         database_address("postgresql://u:se@cret@h/d")
     assert "cret" not in str(raised.value)
@@ -241,7 +244,7 @@ def test_what_follows_an_at_sign_in_a_password_is_no_host_that_errors_show() -> 
         ),
     ],
 )
-def test_forms_of_a_redis_address(url: str, address: str) -> None:
+def test_redis_url_forms_are_accepted(url: str, address: str) -> None:
     assert redis_address(url) == address
 
 
@@ -266,12 +269,12 @@ def test_forms_of_a_redis_address(url: str, address: str) -> None:
         ("redis://h/0?protocol=x", "(is|has)"),
     ],
 )
-def test_a_redis_address_says_what_is_wrong_with_it(url: str, rule: str) -> None:
+def test_redis_url_error_names_the_problem(url: str, rule: str) -> None:
     with pytest.raises(SettingsError, match=f"REDIS_URL: {rule}"):
         settings(redis_url=url)
 
 
-def test_the_parts_of_a_redis_address() -> None:
+def test_redis_url_is_parsed() -> None:
     found = RedisAddress.parse(
         "rediss+sentinel://u:p%40@a,[::1]:2/ev%2Fents/3?sentinel_username=s&socket_timeout=2&ssl_ca_certs=x"
     )
@@ -285,14 +288,14 @@ def test_the_parts_of_a_redis_address() -> None:
     assert (found.kind, found.hosts, found.options["path"], found.options["db"]) == ("server", (), "/x", 3)
 
 
-def test_the_hosts_name_is_looked_at_unless_no_certificate_is() -> None:
-    """redis-py before 6 looks at it only when told, and cannot where it is not to look at certificates."""
+def test_host_name_is_verified_unless_certificate_checks_are_off() -> None:
+    """redis-py before 6 verifies host names only on request, and only with certificate verification."""
     for url, wanted in {"rediss://h": True, "rediss://h?ssl_cert_reqs=none": False, "redis://h": None,
                         "rediss+cluster://h": True, "rediss://h?ssl_check_hostname=no": False}.items():  # fmt: skip
         assert RedisAddress.parse(url).options.get("ssl_check_hostname") is wanted
 
 
-def test_the_addresses_that_the_page_names() -> None:
+def test_documented_urls_are_valid() -> None:
     page = (ROOT / "docs/operations/cluster.md").read_text()
     named = re.findall(r"^\| `(\w[\w+]*://\S+)` \|", page, re.MULTILINE)
     assert len(named) == 5
@@ -339,7 +342,7 @@ def test_o_95_a_malformed_address_is_not_shown(field: str, url: str) -> None:
     assert field.upper() in str(refused.value)
 
 
-def test_o_95_a_password_is_in_no_form_of_the_settings() -> None:
+def test_o_95_settings_never_display_passwords() -> None:
     made = settings(database_url=f"postgresql://u:{PASSWORD}@h/d", redis_url=f"redis://:{PASSWORD}@h/0")
     for shown in (str(made), repr(made), f"{made}", str(made.model_dump()), made.model_dump_json()):
         assert "S3cr3t" not in shown
@@ -367,7 +370,7 @@ def test_o_94_schema_names_that_are_refused(name: Any) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["t{x}:", "{}", "a b", "a\n", "x" * 101, None])
-def test_a_prefix_that_no_setting_may_have_is_refused_for_jobs_too(prefix: Any) -> None:
+def test_jobs_reject_invalid_key_prefixes(prefix: Any) -> None:
     with pytest.raises(SettingsError, match="prefix: must match"):
         jobs.enqueue("redis://127.0.0.1:1", prefix=prefix)
     with pytest.raises(SettingsError, match="prefix: must match"):

@@ -1,4 +1,4 @@
-"""No password is left in a text, however it got there."""
+"""Password redaction."""
 
 from __future__ import annotations
 
@@ -38,30 +38,37 @@ def _nothing_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
         lambda: redis_address(f"redis+sentinel://h/x?sentinel_password={quote(PASSWORD, safe='')}"),
     ],
 )
-def test_o_95_a_password_of_ours_is_found_in_every_form(address: object) -> None:
+def test_o_95_registered_password_is_redacted_in_every_encoding(address: object) -> None:
     texts = [
-        f"it is {PASSWORD}, they say", f"x{PASSWORD}x", quote(PASSWORD), quote_plus(PASSWORD), quote(PASSWORD + "/", safe="").replace("2F", "2f"),
-        repr(PASSWORD), repr(PASSWORD.encode()), json.dumps({"pw": PASSWORD}), "S3cr3t!%2540",
-    ]  # fmt: skip
+        f"it is {PASSWORD}, they say",
+        f"x{PASSWORD}x",
+        quote(PASSWORD),
+        quote_plus(PASSWORD),
+        quote(PASSWORD + "/", safe="").replace("2F", "2f"),
+        repr(PASSWORD),
+        repr(PASSWORD.encode()),
+        json.dumps({"pw": PASSWORD}),
+        "S3cr3t!%2540",
+    ]
     assert all("S3cr3t" in redact(text) for text in texts), "nobody has told of it"
     address()  # type: ignore[operator]
     assert [text for text in texts if "S3cr3t" in redact(text)] == []
 
 
-def test_that_of_the_environment_is_known_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_password_is_redacted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PGPASSWORD", PASSWORD)
     database_address("postgresql://u@h/d")
     assert redact(PASSWORD) == "***"
 
 
 @pytest.mark.parametrize("password", ["a\"b\\c'd é ü/+", "line\nbreak", "\N{KEY}-of-the-house", ("x" * 50 + "|.*")])
-def test_odd_characters_are_found_as_literals_write_them(password: str) -> None:
+def test_escaped_characters_are_redacted(password: str) -> None:
     remember(password)
     for text in (password, repr(password), json.dumps(password), quote(password, safe=""), quote_plus(password)):
         assert redact(text).strip("\"'") == "***"
 
 
-def test_words_that_stand_everywhere_are_hidden_only_where_passwords_stand() -> None:
+def test_common_words_are_redacted_only_in_password_positions() -> None:
     for word in ("outbox", "postgres", "a", "", None):
         remember(word)
     assert redact("outbox tables of postgres") == "outbox tables of postgres"
@@ -82,7 +89,7 @@ def test_words_that_stand_everywhere_are_hidden_only_where_passwords_stand() -> 
         ("PGPASSWORD=S3", "PGPASSWORD=***"),
     ],
 )
-def test_o_95_passwords_of_others_are_found_where_they_stand(text: str, left: str) -> None:
+def test_o_95_unregistered_passwords_are_redacted_by_position(text: str, left: str) -> None:
     assert redact(text) == left
 
 
@@ -98,7 +105,7 @@ def test_other_texts_stay_as_they_are(text: str) -> None:
     assert redact(text) == text
 
 
-def test_long_texts_take_no_long_time() -> None:
+def test_redaction_does_not_backtrack_excessively() -> None:
     remember(PASSWORD)
     started = time.thread_time()
     for part in ("://a:", "password='", "password=", "password", "'", "\\", "://", "S3cr3t!", " ", "%"):
@@ -107,10 +114,10 @@ def test_long_texts_take_no_long_time() -> None:
 
 
 def test_o_95_libraries_errors_and_reprs_that_quote_a_login() -> None:
-    """What servers, redis-py and SQLAlchemy say of a login that they do not understand, or of themselves."""
-    said = "unknown command 'AUTH', with args beginning with: 'default' 'S3cr3t!%40' "
+    """Covers errors and reprs from the servers, redis-py and SQLAlchemy."""
+    output = "unknown command 'AUTH', with args beginning with: 'default' 'S3cr3t!%40' "
     redis_address(f"redis://:{quote(PASSWORD, safe='')}@h/0")
-    assert "S3cr3t" not in str(translated(ResponseError(said)))
+    assert "S3cr3t" not in str(translated(ResponseError(output)))
     pool = redis.Redis.from_url(f"redis://:{quote(PASSWORD, safe='')}@h/0").connection_pool
     for shown in (repr(pool), str(pool.connection_kwargs), make_url(URL).render_as_string(hide_password=False), URL):
         assert "S3cr3t" not in brief(ValueError(shown)) + redact(shown)

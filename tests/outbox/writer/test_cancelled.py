@@ -1,4 +1,4 @@
-"""Producers whose tasks are cancelled at any moment, and connections that nobody used for long."""
+"""Cancelled producer tasks and idle connections."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ from tests.support.wallet import TABLES, TOPIC, wallet
 
 @pytest.mark.long
 def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str) -> None:
-    """Every third of 300 tasks is cancelled at a random time, with replies that take 100 ms: what is committed is the business
-    row and its event, or neither; no connection is lost, left in a transaction, or answers somebody else's question."""
+    """Cancel a third of 300 tasks at random times, with 100 ms of response latency.
+
+    The business row and its event commit atomically. No connection leaks, stays in a transaction or returns another
+    query's result.
+    """
     chance = random.Random(49)
     with Proxy(port_of(database_url)) as proxy, RelayHarness(database_url, redis_url, prefix) as bench:
         bench.db.execute(TABLES + "; CREATE TABLE public.orders (event_id uuid PRIMARY KEY, n int)")
@@ -66,8 +69,11 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
             await engine.dispose()
 
         asyncio.run(main())
-        open_ones = "SELECT count(*) FROM pg_stat_activity WHERE state LIKE 'idle in transaction%%' AND datname = current_database()"
-        eventually(lambda: bench.one(open_ones) == 0)
+        idle_query = (
+            "SELECT count(*) FROM pg_stat_activity "
+            "WHERE state LIKE 'idle in transaction%%' AND datname = current_database()"
+        )
+        eventually(lambda: bench.one(idle_query) == 0)
         recorded = {str(row[0]) for row in bench.db.execute("SELECT event_id FROM public.outbox")}
         assert recorded == {str(row[0]) for row in bench.db.execute("SELECT event_id FROM public.orders")}
         assert committed <= recorded
@@ -89,7 +95,7 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
 
 
 def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str, prefix: str) -> None:
-    """We do not use psycopg-pool; and connections that went away while nobody used them are replaced."""
+    """psycopg-pool is not used, and connections that close while idle are replaced."""
     program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
     with RelayHarness(database_url, redis_url, prefix) as bench:

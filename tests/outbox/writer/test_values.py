@@ -1,4 +1,4 @@
-"""Values from the producer's hands to the consumer's: through the writer, PostgreSQL, the wire and Redis' fields."""
+"""Values survive the round trip through the writer, PostgreSQL and Redis."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_all_fields_arrive_as_recorded(database_url: str) -> None:
 
 
 def test_o_66_text_is_equal_to_the_byte(database_url: str) -> None:
-    """What is refused (a NUL in a key, a lone surrogate) is in `test_writer.py`; bytes on real streams are in O-69."""
+    """`test_writer.py` covers rejected text (NUL in a key, lone surrogates); O-69 covers bytes on real streams."""
     texts = ["a\x00b", "😀", "שלום", "e\u0301", "𠜎", "\u2028", "\\u0000", "%s %(a)s :name {x}"]
     events = [event({"t": text}) for text in texts]
     got = delivered(database_url, events)
@@ -85,7 +85,7 @@ def test_o_69_bytes_are_equal(database_url: str) -> None:
 
 @pytest.mark.parametrize("time_zone", ["Asia/Kolkata", "America/New_York"])
 def test_o_71_instants_depend_on_no_time_zone(database_url: str, time_zone: str, process_time_zone: str) -> None:
-    """Neither on the sessions', nor on the process's. Nothing here delays, so that the case's delays are not tested."""
+    """Covers session and process time zones, but not the case's delayed events."""
     assert time.tzname[0] in {"Asia/Kolkata": ("IST",), "America/New_York": ("EST",)}[process_time_zone]
     instants = [
         datetime(2026, 7, 1, 12, tzinfo=UTC),
@@ -100,7 +100,7 @@ def test_o_71_instants_depend_on_no_time_zone(database_url: str, time_zone: str,
     assert [datetime.fromisoformat(one.payload["at"]) for one in got] == instants
 
 
-def test_o_72_empty_payloads_arrive_as_what_they_are(database_url: str) -> None:
+def test_o_72_empty_payloads_are_preserved(database_url: str) -> None:
     values: list[Any] = [None, {}, [], "", 0, False]
     got = [one.payload for one in delivered(database_url, [event(value) for value in values])]
     assert got == values
