@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from alembic import context
 from sqlalchemy import Connection, text
 
-from outbox.schema import Branch, migration_lock, serves
+from outbox.postgres.schema import Branch, is_compatible, migration_lock
 
 attributes = context.config.attributes
 schema: str = attributes["schema"]
@@ -44,6 +44,6 @@ else:
     # A frozen migration must not keep its table locks.
     connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = '5s'")
     context.configure(connection=connection, **options)
-    if not any(serves(revision, branch) for revision in context.get_context().get_current_heads()):
+    if not any(is_compatible(revision, branch) for revision in context.get_context().get_current_heads()):
         context.run_migrations(schema=quoted)
     (attributes["revision"],) = context.get_context().get_current_heads()

@@ -68,7 +68,7 @@ class PostgresServer(EmbeddedServer):
         settings = [f"--{name}={value}" for name, value in {**self.settings, **fixed}.items()]
         return [str(self._program), "-D", str(data), *settings]
 
-    def _is_ready(self, data: Path, pid: int, port: int) -> bool:
+    def _serves(self, data: Path, pid: int, port: int) -> bool:
         with suppress(OSError):
             lines = (data / "postmaster.pid").read_text().splitlines()
             return len(lines) == 8 and lines[0] == str(pid) and lines[7].strip() == "ready"

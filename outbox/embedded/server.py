@@ -72,7 +72,7 @@ class EmbeddedServer(ABC):
         """The server's command line."""
 
     @abstractmethod
-    def _is_ready(self, data: Path, pid: int, port: int) -> bool:
+    def _serves(self, data: Path, pid: int, port: int) -> bool:
         """Return whether this process, and not another on the same port, is ready for clients."""
 
     @property
@@ -197,7 +197,7 @@ class EmbeddedServer(ABC):
             start_new_session=True,
         )
         _running.add(self)
-        while not self._is_ready(data, self.pid, port):
+        while not self._serves(data, self.pid, port):
             status = self._process.poll()
             if status is not None or time.monotonic() > deadline:
                 self.kill()

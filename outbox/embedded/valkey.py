@@ -48,7 +48,7 @@ class ValkeyServer(EmbeddedServer):
         configuration.write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
         return [str(self._program), str(configuration)]
 
-    def _is_ready(self, data: Path, pid: int, port: int) -> bool:
+    def _serves(self, data: Path, pid: int, port: int) -> bool:
         with suppress(OSError, ValueError):  # not listening yet, or an error reply
             with (
                 socket.create_connection((HOST, port), timeout=1) as client,

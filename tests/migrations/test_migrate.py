@@ -281,7 +281,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
         for branch in BRANCHES:
             schema.upgrade(database_url, branch)
             schema.upgrade(database_url, branch, schema="another")
-        eventually(lambda: Store().make_partitions(connection, 100_000, 3) == 0)
+        eventually(lambda: Store().partitions.create(connection, 100_000, 3) == 0)
     assert producer.longest_seconds < 1
     assert producer.recorded > 10
 
@@ -377,7 +377,7 @@ def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_dat
         alembic.command.upgrade(config, "outbox_0005")
         connection.exec_driver_sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
     with schema.connect(empty_database_url, "test", autocommit=True) as database:
-        assert Store().make_partitions(database, 1000, 1) == 2
+        assert Store().partitions.create(database, 1000, 1) == 2
         database.execute("ALTER TABLE outbox DETACH PARTITION outbox_0_1000")
         schema.upgrade(empty_database_url, "outbox")
         database.execute("ALTER TABLE outbox ATTACH PARTITION outbox_0_1000 FOR VALUES FROM (0) TO (1000)")
@@ -430,13 +430,14 @@ def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresSer
         record(connection, Event(topic="a", type="b", payload={"n": 1}, headers={"a": "b"}))
         connection.execute("""SELECT outbox_record('a', 'c', '{"n":2}', p_headers => '{"a": "b"}')""")
     with schema.connect(url, "test", autocommit=True) as connection:
-        assert Store().make_partitions(connection, 1000, 1) == 2
+        assert Store().partitions.create(connection, 1000, 1) == 2
         found_rows = connection.execute("SELECT payload FROM outbox_events ORDER BY position").fetchall()
         with pytest.raises(psycopg.errors.CheckViolation):
             connection.execute("SELECT outbox_record('a', 'c', '1', p_headers => '{\"a\": 1}')")
     assert found_rows == [({"n": 1},), ({"n": 2},)]
 
 
+@pytest.mark.long
 def test_frozen_migration_releases_its_locks(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """PostgreSQL terminates the session and releases its locks. The migration can be rerun."""
     is_compatible = schema.is_compatible

@@ -389,6 +389,7 @@ def start_from(folder: Path, python: str, kind: str, **options: Any) -> subproce
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root runs PostgreSQL as another user")
+@pytest.mark.long
 def test_root_with_a_private_home_changes_no_mode(copied_wheels: Path) -> None:
     copied_wheels.parent.chmod(0o700)
     before = modes(copied_wheels)

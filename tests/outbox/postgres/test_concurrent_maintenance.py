@@ -95,10 +95,10 @@ def _clean(bench: RelayHarness, stop: Stop) -> None:
     store, ledger = Store(), Ledger("ledger")
     with schemas.connect(bench.database_url, "cleaner", autocommit=True) as connection:
         while not stop.is_set():
-            store.make_partitions(connection, 1000, 3)
+            store.partitions.create(connection, 1000, 3)
             if newest := store.newest(connection):
                 drop_old(store, connection, newest.rest, newest.seq, 0)
-            ledger.make_partitions(connection, 7, 4)
+            ledger.partitions.create(connection, 7, 4)
             ledger.remember(connection, 86_400, {"b": (int(time.time()), 0), "a": (None, 0)})
             before = ledger.needed_since(connection, 0)
             ledger.drop_partition(connection, before)

@@ -91,7 +91,7 @@ def test_unmanaged_partitions_are_used_without_overlap(bench: RelayHarness, capl
         CREATE TABLE public.outbox_10_20 PARTITION OF public.outbox FOR VALUES FROM (2000) TO (2010);
         CREATE TABLE attic.old PARTITION OF public.outbox FOR VALUES FROM (MINVALUE) TO (0);
     """)
-    assert Store().make_partitions(bench.db, 1000, 3) == 4
+    assert Store().partitions.create(bench.db, 1000, 3) == 4
     bench.db.execute("ALTER TABLE public.outbox_0_1000 SET SCHEMA attic")
     made = [
         "old", "outbox_0_1000", "outbox_default", "outbox_1000_1500", "outbox_by_hand", "outbox_1700_2000",
@@ -136,7 +136,7 @@ def test_missing_default_partition_is_logged_and_creation_continues(
 def test_a_default_partition_of_another_name_is_used(bench: RelayHarness) -> None:
     bench.db.execute("ALTER TABLE public.outbox_default RENAME TO rest")
     bench.write(3)
-    assert Store().make_partitions(bench.db, 1000, 1) == 2
+    assert Store().partitions.create(bench.db, 1000, 1) == 2
     assert bench.one("SELECT count(*) FROM public.outbox_0_1000") == 3
     bench.fill(3000)
     relay(bench, partition_rows=10**9)
@@ -159,10 +159,10 @@ def test_a_server_that_refuses_partitions_stops_nothing(bench: RelayHarness, cap
     assert all("not in this house" in r.getMessage() for r in caplog.records if "partition_" in str(vars(r)["action"]))
     assert len(bench.effects()) == 3
     store = Store()
-    assert [store.make_partitions(bench.db, 1000, 1) for _ in range(2)] == [0, 0]
+    assert [store.partitions.create(bench.db, 1000, 1) for _ in range(2)] == [0, 0]
     bench.db.execute("DROP EVENT TRIGGER house_rule")
-    assert store.make_partitions(bench.db, 1000, 1) == 0, "it is not tried at once again"
-    assert Store().make_partitions(bench.db, 1000, 1) == 2
+    assert store.partitions.create(bench.db, 1000, 1) == 0, "it is not tried at once again"
+    assert Store().partitions.create(bench.db, 1000, 1) == 2
 
 
 @pytest.mark.long
@@ -176,15 +176,15 @@ def test_attach_timeouts_back_off(bench: RelayHarness, caplog: pytest.LogCapture
     store, took = Store(), []
     for _ in range(3):
         begun = time.monotonic()
-        assert store.make_partitions(bench.db, 1000, 3) == 0
+        assert store.partitions.create(bench.db, 1000, 3) == 0
         took.append(time.monotonic() - begun)
     assert took[0] > 0.9
     assert max(took[1:]) < 0.5, "writers have not waited again"
     pauses = []
     for _ in range(4):
-        store._partitions._due = 0.0
-        store.make_partitions(bench.db, 1000, 3)
-        pauses.append(store._partitions._due - time.monotonic())
+        store.partitions._partitions._due = 0.0
+        store.partitions.create(bench.db, 1000, 3)
+        pauses.append(store.partitions._partitions._due - time.monotonic())
     assert [round(pause) for pause in pauses] == [10, 20, 40, 80]
     assert logged_actions(caplog) == ["partition_too_slow"]
 
@@ -192,7 +192,7 @@ def test_attach_timeouts_back_off(bench: RelayHarness, caplog: pytest.LogCapture
 def test_partition_with_dependents_does_not_block_retention(
     bench: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Store().make_partitions(bench.db, 1000, 3)
+    Store().partitions.create(bench.db, 1000, 3)
     bench.db.execute("CREATE VIEW public.report AS SELECT count(*) FROM public.outbox_0_1000")
     bench.fill(3500)
     relay(bench)
@@ -204,7 +204,7 @@ def test_partition_with_dependents_does_not_block_retention(
 
 def test_detached_events_do_not_block_republishing(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """Redis loses unacknowledged events whose partition is detached. The remaining events are published."""
-    Store().make_partitions(bench.db, 1000, 3)
+    Store().partitions.create(bench.db, 1000, 3)
     bench.transport().open(ledger.name, [TOPIC])
     bench.fill(1500)
     relay(bench, batch_rows=200)
@@ -240,7 +240,7 @@ def test_ledger_tolerates_unmanaged_partitions(bench: RelayHarness, caplog: pyte
     consume(bench, rounds=3)
     assert logged_actions(caplog) == ["partition_detached"]
     assert len(bench.effects()) == 6
-    assert Ledger("ledger").make_partitions(bench.db, 7, 8) > 2, "the rest is made"
+    assert Ledger("ledger").partitions.create(bench.db, 7, 8) > 2, "the rest is made"
     names_now = names(bench, "processed_messages")
     assert f"processed_messages_{end}_{end + DAY}" in names_now, "up to the one that is in the way"
     assert f"processed_messages_{end + 2 * DAY + 1}_{end + 9 * DAY + 1}" in names_now
@@ -297,7 +297,7 @@ def test_partition_of_another_owner_is_skipped(bench: RelayHarness, caplog: pyte
 
 
 def test_concurrently_detached_partition_is_not_dropped(bench: RelayHarness) -> None:
-    Store().make_partitions(bench.db, 1000, 1)
+    Store().partitions.create(bench.db, 1000, 1)
     asked: list[Partition] = []
 
     def is_old(found: Partition) -> bool:
@@ -317,7 +317,7 @@ def test_another_tablespace_makes_no_difference(
     database = own_postgres()
     schema.upgrade(database.url, "outbox")
     with RelayHarness(database.url, redis_url, prefix) as bench:
-        Store().make_partitions(bench.db, 1000, 2)
+        Store().partitions.create(bench.db, 1000, 2)
         bench.db.execute("SET allow_in_place_tablespaces = on")
         bench.db.execute("CREATE TABLESPACE elsewhere LOCATION ''")
         bench.db.execute("ALTER TABLE public.outbox_0_1000 SET TABLESPACE elsewhere")
@@ -334,19 +334,20 @@ def test_maintenance_is_skipped_while_another_process_holds_the_lock(
 ) -> None:
     """Another process holds the advisory lock."""
     store, partitions = Store(), Partitions("public", "outbox", "position")
-    assert store.make_partitions(bench.db, 1000, 3) == 4
+    assert store.partitions.create(bench.db, 1000, 3) == 4
     with bench.connect() as other:
         assert partitions._try_lock(other, "make")
         assert partitions._try_lock(other, "drop")
-        assert store.make_partitions(bench.db, 1000, 5) == 0
+        assert store.partitions.create(bench.db, 1000, 5) == 0
         assert partitions.drop_oldest(bench.db, lambda found: True) is None
         other.rollback()
-    assert store.make_partitions(bench.db, 1000, 5) == 2
+    assert store.partitions.create(bench.db, 1000, 5) == 2
     assert partitions.drop_oldest(bench.db, lambda found: True) == "outbox_0_1000"
     assert logged_actions(caplog) == []
 
 
 @pytest.mark.parametrize("at", ["_owner", "present"], ids=["making one", "dropping one"])
+@pytest.mark.long
 def test_writers_do_not_wait_for_a_process_that_freezes(
     bench: RelayHarness, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:

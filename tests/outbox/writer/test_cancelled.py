@@ -94,6 +94,7 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
         assert bench.one("SELECT count(*), count(DISTINCT event_id) FROM public.effects") == (len(recorded),) * 2
 
 
+@pytest.mark.long
 def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str, prefix: str) -> None:
     """psycopg-pool is not used, and connections that close while idle are replaced."""
     program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"

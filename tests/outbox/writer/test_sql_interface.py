@@ -63,7 +63,7 @@ def test_alembic_autogenerate_ignores_managed_tables(database_url: str) -> None:
     from alembic.migration import MigrationContext
 
     with schema.connect(database_url, "test", autocommit=True) as connection:
-        assert Store().make_partitions(connection, 1000, 2) == 3
+        assert Store().partitions.create(connection, 1000, 2) == 3
     engine = schema.engine(database_url, "test", poolclass=NullPool)
     wanted = sa.MetaData()
     sa.Table("outbox_of_mine", wanted, sa.Column("id", sa.Integer, primary_key=True))
