@@ -289,7 +289,7 @@ def test_database_owner_can_create_roles_and_still_migrate(
         dba.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         for command in (app, consumer_app) * 2:
             dba.execute(CliRunner().invoke(command, ["roles", "--schema", name]).stdout)
-        told = [notice for notice in notices if notice and "pg_read_all_stats" in notice]
+        told = [notice for notice in notices if notice and "superuser" in notice]
         assert len(told) == (0 if dba.info.server_version < 160000 else 10)
         table = sql.Identifier(name, "outbox")
         dba.execute(sql.SQL("ALTER TABLE {} ADD COLUMN later text").format(table))
