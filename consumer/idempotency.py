@@ -81,7 +81,7 @@ def _arguments(scope: Any, key: Any) -> dict[str, Any]:
     if not isinstance(scope, str) or not CONSUMER_NAME.fullmatch(scope):
         raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, is {ascii(scope)[:80]}")
     if not isinstance(key, str):
-        raise InvalidKey("key", f"must be a string, is {type(key).__name__}: say how it is to be written")
+        raise InvalidKey("key", f"must be a string, is {type(key).__name__}: convert it explicitly")
     if not 1 <= len(key) <= MAX_KEY:
         raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, has {len(key)}")
     if _CONTROL.search(key):
@@ -89,5 +89,5 @@ def _arguments(scope: Any, key: Any) -> dict[str, Any]:
     try:
         key.encode()
     except UnicodeEncodeError:
-        raise InvalidKey("key", "has a lone surrogate, which UTF-8 cannot hold") from None
+        raise InvalidKey("key", "has a lone surrogate, which UTF-8 cannot encode") from None
     return {"name": f"once:{scope}", "id": uuid.uuid5(_NAMESPACE, key)}

@@ -7,17 +7,12 @@ own models and dataclasses as configured, even when they are nested in other typ
 
 from __future__ import annotations
 
-import collections.abc
 import dataclasses
-import functools
-import inspect
 import re
-import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, time
 from decimal import Decimal
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -28,19 +23,10 @@ from outbox.envelope import Envelope, is_json
 from outbox.envelope.pydantic_json import is_pydantic
 from outbox.errors import PayloadMismatch, SettingsError
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    #: Python 3.14 evaluates annotations on access, and some may name types imported only for type checking.
-    _signature = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
-else:
-    _signature = inspect.signature
-
-_LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 _ANY = types.AnyType()
 #: The only msgspec message that quotes the payload.
 _QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
-_PLACE = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
+_ERROR_PATH = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
 
 
 class Payload:
@@ -62,30 +48,30 @@ class Payload:
         """
         if self.kind is bytes:
             if is_json(event.content_type):
-                raise PayloadMismatch("payload", f"is {event.content_type}, the handler wants bytes")
+                raise PayloadMismatch("payload", f"is {event.content_type}, but the handler expects bytes")
             return event
         if not is_json(event.content_type):
-            raise PayloadMismatch("payload", f"is {event.content_type}, the handler wants JSON")
+            raise PayloadMismatch("payload", f"is {event.content_type}, but the handler expects JSON")
         try:
             return msgspec.structs.replace(event, payload=self._read(event.data))
         except PayloadMismatch:
             raise
         except Exception as error:  # a custom validator, whose message may quote the value
-            raise PayloadMismatch("payload", f"is refused by its type: {type(error).__name__}") from None
+            raise PayloadMismatch("payload", f"failed validation: {type(error).__name__}") from None
 
 
 def _reader(kind: Any) -> Callable[[bytes], Any]:
-    if _is_pydantics(kind):
+    if is_pydantic_type(kind):
         return PydanticReader(kind).read
     try:
-        return _by_msgspec(kind)
+        return _msgspec_reader(kind)
     except TypeError:  # msgspec supports no union of models, for example
         if not _contains_pydantic(kind, set()):
             raise
         return PydanticReader(kind).read
 
 
-def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
+def _msgspec_reader(kind: Any) -> Callable[[bytes], Any]:
     decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
     info = types.type_info(kind)
     parts = set()
@@ -94,9 +80,9 @@ def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
         if cls := _pydantic_class(part):
             readers[cls] = PydanticReader(cls)
         elif isinstance(part, types.CustomType):
-            raise SettingsError(f"no JSON is a {part.cls.__qualname__}")
+            raise SettingsError(f"JSON cannot be decoded as {part.cls.__qualname__}")
         parts.add(type(part))
-    delicate = not parts.isdisjoint({types.DecimalType, types.DateTimeType, types.TimeType})
+    may_be_ambiguous = not parts.isdisjoint({types.DecimalType, types.DateTimeType, types.TimeType})
 
     def read(data: bytes) -> Any:
         try:
@@ -109,8 +95,8 @@ def _by_msgspec(kind: Any) -> Callable[[bytes], Any]:
             raise _mismatch(error) from None
         except (msgspec.DecodeError, RecursionError) as error:
             raise PayloadMismatch("payload", f"cannot be read: {error}") from None
-        if delicate:
-            _refuse_ambiguous(value, "payload")
+        if may_be_ambiguous:
+            _reject_ambiguous(value, "payload")
         return value
 
     return read
@@ -191,15 +177,15 @@ def _parts(info: object, seen: set[int]) -> Iterator[object]:
 
 def _mismatch(error: msgspec.ValidationError) -> PayloadMismatch:
     text, path = str(error), ""
-    if place := _PLACE.fullmatch(text):
+    if place := _ERROR_PATH.fullmatch(text):
         text, key, path = place.groups()
         path += ".<key>" if key else ""
     if error.__cause__ is not None:  # raised by the type's own check
-        text = f"is refused by its type: {type(error.__cause__).__name__}"
+        text = f"failed validation: {type(error.__cause__).__name__}"
     return PayloadMismatch(f"payload{path}", _QUOTING.sub(r"\1", text)[:200])
 
 
-def _refuse_ambiguous(value: Any, path: str) -> None:
+def _reject_ambiguous(value: Any, path: str) -> None:
     """Reject naive datetimes and times, and non-finite decimals."""
     if isinstance(value, Decimal):
         if not value.is_finite():
@@ -209,22 +195,22 @@ def _refuse_ambiguous(value: Any, path: str) -> None:
             raise PayloadMismatch(path, f"Expected `{type(value).__name__}` with a timezone component")
     elif isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
-            _refuse_ambiguous(getattr(value, name), f"{path}.{name}")
+            _reject_ambiguous(getattr(value, name), f"{path}.{name}")
     elif dataclasses.is_dataclass(value) and not is_pydantic(type(value)):
         for field in dataclasses.fields(value):
-            _refuse_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}")
+            _reject_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}")
     elif isinstance(value, Mapping):
         for key, item in value.items():
-            _refuse_ambiguous(key, f"{path}.<key>")
-            _refuse_ambiguous(item, f"{path}[...]")
+            _reject_ambiguous(key, f"{path}.<key>")
+            _reject_ambiguous(item, f"{path}[...]")
     elif isinstance(value, list | tuple | set | frozenset):
         for index, item in enumerate(value):
-            _refuse_ambiguous(item, f"{path}[{index}]")
+            _reject_ambiguous(item, f"{path}[{index}]")
 
 
-def _is_pydantics(kind: Any) -> bool:
+def is_pydantic_type(kind: Any) -> bool:
     """Whether a type is a pydantic model or dataclass, or consists of such (``Deposit | Refund``)."""
-    return is_pydantic(typing.get_origin(kind) or kind) or any(map(_is_pydantics, typing.get_args(kind)))
+    return is_pydantic(typing.get_origin(kind) or kind) or any(map(is_pydantic_type, typing.get_args(kind)))
 
 
 def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
@@ -241,93 +227,3 @@ def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
         seen.add(cls)
         parts += members
     return any(_contains_pydantic(part, seen) for part in parts)
-
-
-# --- annotations ---------------------------------------------------------------------------------------------------
-
-
-def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
-    """Return the payload type from a handler's annotation, or None if it specifies none.
-
-    Raises:
-        SettingsError: The handler does not take two arguments, or its annotation is unresolvable or invalid.
-    """
-    if not callable(function):
-        raise SettingsError("cannot be called")
-    try:
-        signature = _signature(function)
-    except (TypeError, ValueError):  # some builtins have no signature
-        return None
-    wanted = "(events, session)" if batch else "(event, session)"
-    try:
-        signature.bind(None, None)
-    except TypeError as error:
-        raise SettingsError(f"must take two positional arguments, {wanted}: {error}") from None
-    first = next(iter(signature.parameters.values()))
-    if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
-        return None
-    annotation = _resolved(function, first)
-    events = annotation
-    if typing.get_origin(annotation) in _LISTS:
-        if not batch:
-            raise SettingsError(
-                f"gets one event, but {first.name} is annotated with {_shown(annotation)}: on_batch gives many"
-            )
-        (events,) = typing.get_args(annotation)
-    elif batch and (events is Envelope or typing.get_origin(events) is Envelope):
-        raise SettingsError(f"gets many events: annotate {first.name} with list[{_shown(annotation)}]")
-    if isinstance(events, type) and events is not Envelope and _is_payload(events):
-        raise SettingsError(f"gets envelopes: annotate {first.name} with Envelope[{_shown(events)}]")
-    if typing.get_origin(events) is not Envelope:
-        return None
-    (kind,) = typing.get_args(events)
-    if kind in (Any, object) or isinstance(kind, typing.TypeVar):
-        return None
-    try:
-        return Payload(kind)
-    except Exception as error:
-        raise SettingsError(f"{_shown(kind)} cannot be the type of a payload: {error}") from error
-
-
-def session_annotation(function: Callable[..., object]) -> Any:
-    """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
-    try:
-        return _resolved(function, list(_signature(function).parameters.values())[1])
-    except (TypeError, ValueError, IndexError, SettingsError):
-        return None
-
-
-def _is_payload(kind: type) -> bool:
-    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or _is_pydantics(kind)
-
-
-def _resolved(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
-    """Resolve only this parameter's annotation: others may name types imported only for type checking."""
-    alone = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
-    try:
-        return typing.get_type_hints(alone, _globals(function), include_extras=True)[parameter.name]
-    except Exception as error:
-        raise SettingsError(
-            f"the annotation of {parameter.name}, {_shown(parameter.annotation)}, cannot be resolved where the function is "
-            f"defined ({type(error).__name__}: {error}); import its types there at run time"
-        ) from error
-
-
-def _globals(function: Any) -> dict[str, Any]:
-    """Return a function's globals, unwrapping partials, methods, callable objects and decorators."""
-    while not (inspect.isfunction(function) and not hasattr(function, "__wrapped__")):
-        if isinstance(function, functools.partial):
-            function = function.func
-        elif hasattr(function, "__wrapped__"):
-            function = function.__wrapped__
-        elif inspect.ismethod(function):
-            function = function.__func__
-        elif not inspect.isfunction(method := type(function).__call__):
-            return {}
-        else:
-            function = method
-    return function.__globals__
-
-
-def _shown(annotation: Any) -> str:
-    return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)

@@ -2,98 +2,20 @@
 
 from __future__ import annotations
 
-import enum
-import inspect
-import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 from typing import Any, TypeVar
 
-from consumer.handlers.payloads import Payload, payload_of, session_annotation
+from consumer.handlers.options import DAY_SECONDS, Order, Retry
+from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
+from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.transport.base import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
 F = TypeVar("F", bound=Handler)
-
-
-class Order(enum.Enum):
-    """The order in which a handler receives the versions of a key."""
-
-    #: Every event once, in any order: for deltas ("50.00 more").
-    ANY = "any"
-    #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
-    LATEST = "latest"
-    #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
-    #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An
-    #: early event is parked until the gap closes.
-    NEXT = "next"
-
-
-@dataclass(frozen=True, slots=True)
-class Execute:
-    """A statement that a handler returns instead of executing it: ``return Execute(CREDIT, {"id": event.key})``.
-
-    It runs in the event's own transaction. It shares a round trip with the COMMIT if it is the handler's only
-    statement, it writes without RETURNING, and the handler has no time-out. Its row count is not checked.
-
-    Attributes:
-        statement: Any statement that the handler's session or connection accepts.
-        parameters: The statement's parameters, if any.
-    """
-
-    statement: Any
-    parameters: Any = None
-
-
-@dataclass(frozen=True, slots=True)
-class Retry:
-    """The retry policy for failed events. Delays use PostgreSQL's clock.
-
-    Args:
-        attempts: Failed attempts after which an event is dead-lettered.
-        first_seconds: Delay after the first failure. It doubles with each failure. Jitter shortens it by up to 25%, to
-            spread out the retries of events that failed together.
-        longest_seconds: Maximum delay.
-        reject_on: Exceptions that dead-letter the event immediately, like `consumer.Reject`.
-        retry_on: Transient exceptions, such as a service outage. They are retried indefinitely, do not count as
-            attempts, and take precedence over `reject_on`. Deadlocks and serialization failures are always transient.
-            Lost database connections always count separately, up to CONSUMER_MAX_DELIVERIES.
-    """
-
-    attempts: int = 8
-    first_seconds: float = 1.0
-    longest_seconds: float = 600.0
-    reject_on: tuple[type[Exception], ...] = ()
-    retry_on: tuple[type[Exception], ...] = ()
-
-    def __post_init__(self) -> None:
-        if type(self.attempts) is not int or not 1 <= self.attempts <= 10_000:
-            raise SettingsError(f"Retry: attempts must be 1 to 10,000, is {self.attempts!r}")
-        for name in ("first_seconds", "longest_seconds"):
-            seconds = getattr(self, name)
-            if not isinstance(seconds, int | float) or not 0 < seconds <= _DAY_SECONDS:
-                raise SettingsError(f"Retry: {name} must be more than 0 and at most a day (86,400), is {seconds!r}")
-        if self.first_seconds > self.longest_seconds:
-            raise SettingsError(
-                f"Retry: first_seconds is {self.first_seconds}, longer than longest_seconds, {self.longest_seconds}"
-            )
-        for name in ("reject_on", "retry_on"):
-            kinds = getattr(self, name)
-            if not isinstance(kinds, tuple) or not all(isinstance(k, type) and issubclass(k, Exception) for k in kinds):
-                raise SettingsError(f"Retry: {name} must be a tuple of exception classes, is {kinds!r}")
-
-    def pause_seconds(self, tries: int) -> float:
-        """Return the backoff delay after `tries` consecutive failures."""
-        pause = min(self.first_seconds * 2.0 ** min(tries - 1, 60), self.longest_seconds)
-        return pause * random.uniform(0.75, 1)
-
-
-#: The minimum ledger retention.
-_DAY_SECONDS = 86_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +30,7 @@ class Registered:
     order: Order = Order.ANY
     raw: bool = False
     batch: bool = False
-    retry: Retry = Retry()
+    retry: Retry = field(default_factory=Retry)
     timeout_seconds: float | None = None
     asynchronous: bool = False
     payload: Payload | None = None
@@ -161,7 +83,7 @@ class Consumer:
         topics, queues = list(topics), list(queues)
         if topics and queues:
             raise SettingsError(
-                f"consumer {name}: has topics or queues, not both; make another Consumer for the queues"
+                f"consumer {name}: has topics or queues, not both; create another Consumer for the queues"
             )
         self.has_queues = bool(queues)
         what = "queues" if queues else "topics"
@@ -173,8 +95,8 @@ class Consumer:
         if not self.topics:
             raise SettingsError(f"consumer {name}: needs at least one topic or queue")
         if not queues and any(map(is_queue, self.topics)):
-            raise SettingsError(f"topics: one is a queue's; say queues=[…], and its name without {QUEUE_PREFIX}")
-        self.retry = self._checked(retry) or Retry()
+            raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
+        self.retry = self._check_retry(retry) or Retry()
         self.session_config = SessionConfig.from_factory(session_factory)
         self._handlers: dict[str, Registered] = {}
         self._ignored: set[str] = set()
@@ -233,7 +155,7 @@ class Consumer:
             SettingsError: As for `on`, or the order is `Order.NEXT`, where a failure must block later events.
         """
         if order is Order.NEXT:
-            raise SettingsError(f"consumer {self.name}: on_batch cannot have Order.NEXT, on can")
+            raise SettingsError(f"consumer {self.name}: on_batch does not support Order.NEXT; use on")
         return self._register("on_batch", type, retry, timeout_seconds, order=order, raw=raw)
 
     def job(
@@ -269,26 +191,26 @@ class Consumer:
         if (method == "job") != self.has_queues:
             raise SettingsError(
                 f"consumer {self.name}: {method} is for consumers of {'topics' if self.has_queues else 'queues'}"
-                + (", job for those of queues" if self.has_queues else ", on and on_batch for those of topics")
+                + ("; use job for queues" if self.has_queues else "; use on or on_batch for topics")
             )
         if not isinstance(order, Order):
             raise SettingsError(
                 f"consumer {self.name}: order must be Order.ANY, Order.LATEST or Order.NEXT, is {order!r}"
             )
         if timeout_seconds is not None and not (
-            isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= _DAY_SECONDS
+            isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= DAY_SECONDS
         ):
             raise SettingsError(
                 f"consumer {self.name}: timeout_seconds must be more than 0 and at most a day (86,400), is "
                 f"{timeout_seconds!r}"
             )
-        retry = self._checked(retry) or self.retry
+        retry = self._check_retry(retry) or self.retry
 
         def register(function: F) -> F:
             if type in self._handlers or type in self._ignored:
-                raise SettingsError(f"consumer {self.name}: {type!r} has a handler already or is ignored")
+                raise SettingsError(f"consumer {self.name}: {type!r} already has a handler or is ignored")
             try:
-                asynchronous = _is_asynchronous(function, raw)
+                asynchronous = is_asynchronous(function, raw)
                 payload = payload_of(function, method == "on_batch")
             except SettingsError as error:
                 name = getattr(function, "__qualname__", function)
@@ -303,7 +225,7 @@ class Consumer:
 
         return register
 
-    def _checked(self, retry: Retry | None) -> Retry | None:
+    def _check_retry(self, retry: Retry | None) -> Retry | None:
         if retry is not None and not isinstance(retry, Retry):
             raise SettingsError(f"consumer {self.name}: retry must be a Retry, is {retry!r}")
         return retry
@@ -319,7 +241,7 @@ class Consumer:
         for type in types:
             self._check_type(type)
             if type in self._handlers:
-                raise SettingsError(f"consumer {self.name}: {type!r} has a handler already")
+                raise SettingsError(f"consumer {self.name}: {type!r} already has a handler")
             self._ignored.add(type)
 
     @property
@@ -348,23 +270,3 @@ class Consumer:
     def _check_type(self, type: str) -> None:
         if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
             raise SettingsError(f"consumer {self.name}: an event type has 1 to {MAX_NAME} characters, is {type!r}")
-
-
-def _is_asynchronous(function: object, raw: bool) -> bool:
-    """Return whether calling the function creates a coroutine.
-
-    Raises:
-        SettingsError: It is a generator, or it is async with `raw` or without greenlet.
-    """
-    called = getattr(function, "__call__", None)  # noqa: B004 - the method itself may be async
-    if any(
-        kind(each) for kind in (inspect.isgeneratorfunction, inspect.isasyncgenfunction) for each in (function, called)
-    ):
-        raise SettingsError("is a generator: its body would never run")
-    if not any(map(inspect.iscoroutinefunction, (function, called))):
-        return False
-    if raw:
-        raise SettingsError("is async, and cannot be raw: there is one connection, and psycopg's own blocks")
-    if find_spec("greenlet") is None:
-        raise SettingsError("is async: that needs greenlet (pip install greenlet)")
-    return True

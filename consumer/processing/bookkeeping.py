@@ -74,17 +74,17 @@ class Bookkeeper:
         if unit[0].entity and unit[0].is_runnable and claimed:
             outcomes |= self._advance_versions(raw, claimed)
         self._store(
-            raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.waiting}
+            raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
         )
         return dict.fromkeys(unit, DUPLICATE) | outcomes
 
     def _lock_leases(self, raw: Connection, unit: Unit) -> Unit:
         """Return the unit without the items whose lease another worker has taken over."""
-        leased = [row for item in unit if (row := item.waiting)]
+        leased = [row for item in unit if (row := item.leased_retry)]
         if not leased:
             return unit
         ours = self._ledger.take(raw, leased, self.lock_wait.seconds)
-        return [item for item in unit if item.waiting is None or item.waiting.id in ours]
+        return [item for item in unit if item.leased_retry is None or item.leased_retry.id in ours]
 
     def _claim(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
         """Insert the ledger rows, and return the items that are not duplicates."""
@@ -95,7 +95,7 @@ class Bookkeeper:
             if item.event is None:  # has no ledger row
                 claimed.append(item)
             else:
-                (leased if item.waiting else new).setdefault(item.event.id, item)
+                (leased if item.leased_retry else new).setdefault(item.event.id, item)
         for candidates, claim in ((new, self._ledger.claim), (leased, self._ledger.retake)):
             if candidates:
                 inserted = claim(raw, candidates, self.lock_wait.seconds)
@@ -122,7 +122,7 @@ class Bookkeeper:
         for item in sorted(items, key=lambda item: -item.version):
             entity = entities[item]
             current = reached.get(entity, stored[entity])
-            past_gap = item.waiting is not None and item.waiting.past_gap
+            past_gap = item.leased_retry is not None and item.leased_retry.past_gap
             if current is not None and item.version <= current:
                 outcomes[item] = STALE
             elif entity.is_sequence and item.version > (current or 0) + 1 and not past_gap:
@@ -146,7 +146,7 @@ class Bookkeeper:
         for name, items in (("stale", having(STALE)), ("dead", dead), ("waiting", waiting)):
             if ids := [item.event.id for item in items if item.event]:
                 self._ledger.mark(raw, ids, name)
-        self._ledger.wait(raw, [item.wait for item in waiting if item.wait])
+        self._ledger.wait(raw, [item.next_retry for item in waiting if item.next_retry])
         self._ledger.bury(raw, [item.dead_letter for item in dead if item.dead_letter], self.lock_wait.seconds)
-        if finished := [item.waiting for item in outcomes if item.waiting and item not in waiting]:
+        if finished := [item.leased_retry for item in outcomes if item.leased_retry and item not in waiting]:
             self._ledger.done_waiting(raw, finished)

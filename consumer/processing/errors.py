@@ -153,7 +153,7 @@ def _text(error: BaseException) -> str:
     except KeyboardInterrupt:
         raise
     except BaseException as problem:  # a handler's own class may do anything
-        return f"its text cannot be had ({type(problem).__name__})"
+        return f"the error message is unavailable ({type(problem).__name__})"
     if isinstance(error, sqlalchemy.exc.PendingRollbackError):
         return text.partition(" Original exception was:")[0]
     return text

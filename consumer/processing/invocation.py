@@ -23,7 +23,7 @@ from consumer.processing.guard import Guard
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.pipeline import Statement
 from consumer.processing.text_statements import driver_sql
-from consumer.processing.timeouts import Watch
+from consumer.processing.timeouts import HandlerWatchdog
 from outbox.envelope import Envelope, encode_json
 from outbox.errors import HandlerMisuse, SettingsError
 
@@ -36,7 +36,7 @@ _MAX_RESULT_BYTES = 64 << 10
 
 class _ThreadResources(threading.local):
     loop: HandlerLoop | None = None
-    watch: Watch | None = None
+    watchdog: HandlerWatchdog | None = None
 
 
 _thread = _ThreadResources()
@@ -124,8 +124,8 @@ class Invocation:
     def _within_timeout(self, work: Callable[[], _T], cancel: Callable[[], object] = lambda: None) -> _T:
         if self._handler.timeout_seconds is None:
             return work()
-        watch = _thread.watch = _thread.watch or Watch()
-        return watch.run(work, self._handler.timeout_seconds, self._raw, cancel, self._overdue)
+        watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
+        return watchdog.run(work, self._handler.timeout_seconds, self._raw, cancel, self._overdue)
 
     @property
     def _target(self) -> Any:
@@ -192,10 +192,10 @@ def check_thread(consumer: Consumer) -> None:
 
 def close_thread() -> None:
     """Close this thread's event loop and time-out watcher."""
-    for resource in (_thread.loop, _thread.watch):
+    for resource in (_thread.loop, _thread.watchdog):
         if resource:
             resource.close()
-    _thread.loop = _thread.watch = None
+    _thread.loop = _thread.watchdog = None
 
 
 class _Contained:
@@ -220,9 +220,9 @@ def _encode_result(result: object) -> JobResult:
     try:
         encoded = encode_json(result, "result")
     except Exception as error:
-        return JobResult(note=f"its result is not kept: {brief(error)}")
+        return JobResult(note=f"the result was not stored: {brief(error)}")
     if len(encoded) > _MAX_RESULT_BYTES:
-        note = f"its result is not kept: {len(encoded):,} bytes of JSON, more than {_MAX_RESULT_BYTES:,}"
+        note = f"the result was not stored: {len(encoded):,} bytes of JSON, more than {_MAX_RESULT_BYTES:,}"
         return JobResult(note=note)
     return JobResult(encoded)
 

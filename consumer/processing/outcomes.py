@@ -18,8 +18,8 @@ from outbox.transport.base import Settled
 
 _MAX_ERROR_CHARACTERS = 1000
 _EXPIRED = {
-    "no_handler": "no handler for its type came in time (CONSUMER_NO_HANDLER_SECONDS)",
-    "gap": "the versions before it did not come in time (CONSUMER_GAP_SECONDS)",
+    "no_handler": "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)",
+    "gap": "timed out waiting for earlier versions (CONSUMER_GAP_SECONDS)",
 }
 #: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
 JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
@@ -96,13 +96,13 @@ class Item:
         outcome: None until it is decided and, if it needs a transaction, committed.
         invalid: Set if the event is dead-lettered without calling its handler.
         failure: Set once the handler has failed. The item's next transaction records the failure.
-        wait, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
+        next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
         reverted: The barrier once found its ledger row missing.
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
         reconnected: It has had its one immediate retry on a new connection.
-        waiting: The delivery, if it was leased from message_failures rather than read from Redis.
+        leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
     """
 
     delivery: Delivery
@@ -111,7 +111,7 @@ class Item:
     outcome: Outcome | None = None
     invalid: DeadLetter | None = None
     failure: Failure | None = None
-    wait: ScheduledRetry | None = None
+    next_retry: ScheduledRetry | None = None
     dead_letter: DeadLetter | None = None
     result: JobResult = NO_RESULT
     ledger_outcome: str | None = None
@@ -119,16 +119,21 @@ class Item:
     in_doubt: Outcome | None = None
     reruns: int = 0
     reconnected: bool = False
-    waiting: LeasedRetry | None = field(init=False)
+    leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
-        self.waiting = self.delivery if isinstance(self.delivery, LeasedRetry) else None
+        self.leased_retry = self.delivery if isinstance(self.delivery, LeasedRetry) else None
+
+    @property
+    def waiting(self) -> LeasedRetry | None:  # TRANSITION: use leased_retry
+        """Alias of `leased_retry`."""
+        return self.leased_retry
 
     @property
     def settled(self) -> Settled:
         """The job status to store in Redis."""
         if self.outcome in (RETRY, PARKED):
-            return Settled("waiting", error=self.wait.error if self.wait else None)
+            return Settled("waiting", error=self.next_retry.error if self.next_retry else None)
         if self.outcome is DEAD:
             return Settled("failed", error=self.dead_letter.error if self.dead_letter else None)
         if self.outcome is DUPLICATE:
@@ -170,10 +175,10 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     handler = item.handler = consumer.handler(event.type)
     crashes = (delivery.starts if isinstance(delivery, LeasedRetry) else delivery.count) - 1
     if crashes >= limits.max_deliveries:
-        text = f"process died: it ended each time that this was delivered, {crashes} times (CONSUMER_MAX_DELIVERIES)"
+        text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
         return _invalid(item, "process_died", text, crashes)
     if handler is None:
-        if consumer.ignores(event.type) and not item.waiting:
+        if consumer.ignores(event.type) and not item.leased_retry:
             item.outcome = IGNORED  # needs no transaction
         return item
     if handler.order is not Order.ANY:
@@ -181,7 +186,7 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
             missing = "key" if event.key is None else "version"
             return _invalid(item, f"no_{missing}", f"a handler with {handler.order} needs events with a {missing}")
         if handler.order is Order.NEXT and event.version < 1:
-            return _invalid(item, "no_version", f"a handler with {handler.order} needs versions from 1 on")
+            return _invalid(item, "no_version", f"a handler with {handler.order} needs versions starting at 1")
     try:
         item.event = handler.typed(event)
     except PayloadMismatch as error:
@@ -200,7 +205,7 @@ def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -
 
 def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
     """Apply the retry policy to a failure, and set the row to store on the item."""
-    row, counted = item.waiting, failure.cause is Cause.EVENT
+    row, counted = item.leased_retry, failure.cause is Cause.EVENT
     attempts = (row.attempts if row else 0) + counted
     tries = (row.tries if row else 0) + 1
     starts = (row.starts if row else item.delivery.count) if failure.cause in CRASH_REASONS else 0
@@ -215,7 +220,9 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
         reason, attempts = CRASH_REASONS[failure.cause], starts
     else:
         delay = retry.pause_seconds(tries)
-        item.wait = ScheduledRetry(item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text)
+        item.next_retry = ScheduledRetry(
+            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text
+        )
         return RETRY
     item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind)
     return DEAD
@@ -223,12 +230,12 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
 
 def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
     """Park an event for up to `seconds`, or dead-letter it if that time has expired."""
-    row = item.waiting
+    row = item.leased_retry
     attempts = row.attempts if row else 0
     if row and row.expired and row.reason == reason:
         item.dead_letter = DeadLetter(item.delivery, item.event, reason, _EXPIRED[reason], attempts)
         return DEAD
-    item.wait = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
+    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
     return PARKED
 
 

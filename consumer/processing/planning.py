@@ -57,7 +57,7 @@ def _leased_in_version_order(items: Sequence[Item]) -> list[Item]:
     """Sort each entity's leased events by version: they arrive by due time, and would be parked again and again."""
     positions: dict[Entity, list[int]] = defaultdict(list)
     for position, item in enumerate(items):
-        if item.waiting and (entity := item.entity):
+        if item.leased_retry and (entity := item.entity):
             positions[entity].append(position)
     ordered = list(items)
     for slots in positions.values():

@@ -115,7 +115,7 @@ class Processor:
     def died(self, delivery: Delivery) -> Item:
         """Record that a process died while handling this delivery."""
         item = decode(delivery, self._consumer, self._limits)
-        item.failure = Failure(ProcessDied("process died while a handler was at this event"), Cause.PROCESS)
+        item.failure = Failure(ProcessDied("process died while handling this event"), Cause.PROCESS)
         self._runner(self._transactions, Callbacks()).run([item])
         return item
 

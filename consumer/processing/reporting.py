@@ -43,8 +43,8 @@ class Reporter:
         for item in items:
             if item.outcome is DEAD and item.dead_letter:
                 self._dead_letter(item, item.dead_letter)
-            elif item.outcome is RETRY and item.wait and item.failure:
-                self._retry(item, item.wait, item.failure)
+            elif item.outcome is RETRY and item.next_retry and item.failure:
+                self._retry(item, item.next_retry, item.failure)
             elif item.outcome is PARKED and item.event and item.handler is None:
                 self._no_handler(item.event.type)
             elif item.outcome is DUPLICATE and item.failure and item.failure.cause is Cause.EVENT:
@@ -96,28 +96,28 @@ class Reporter:
         text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; exiting with code {exit_code}"
         _log_event(logging.CRITICAL, "handler_overdue", text, item)
 
-    def _retry(self, item: Item, wait: ScheduledRetry, failure: Failure) -> None:
+    def _retry(self, item: Item, retry: ScheduledRetry, failure: Failure) -> None:
         event, counted = item.event, "not counted"
         if failure.cause is Cause.EVENT:
-            counted = f"attempt {wait.attempts} of {(item.handler or self._consumer).retry.attempts}"
+            counted = f"attempt {retry.attempts} of {(item.handler or self._consumer).retry.attempts}"
         elif failure.cause in CRASH_REASONS:
-            counted = f"start {wait.starts} of {self._limits.max_deliveries}"
+            counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         summary = f"{event.id if event else item.delivery.receipt}: {brief(failure.error)}"
         number = self._failures.meet(_kind(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
             _log.error(
-                "handler failed (%s), tried again in %.1f s: %s %s",
-                counted, wait.seconds, event and event.type, summary,
-                extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": wait.attempts},
-                exc_info=presentable(failure.error) if number == 1 and wait.tries == 1 else None,
+                "handler failed (%s), retrying in %.1f s: %s %s",
+                counted, retry.seconds, event and event.type, summary,
+                extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": retry.attempts},
+                exc_info=presentable(failure.error) if number == 1 and retry.tries == 1 else None,
             )  # fmt: skip
 
     def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
         event, failure = item.event, item.failure
-        subject = f"{event.type} {event.id} of key {event.key!r}" if event else "what is no event"
+        subject = f"{event.type} {event.id} of key {event.key!r}" if event else "an undecodable message"
         is_first = failure is not None and self._dead_letters.meet(_kind(item, failure)) == 1
         _log.error(
-            "put aside in dead_letters (%s): %s, %s %s: %s",
+            "moved to dead_letters (%s): %s, %s %s: %s",
             letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
             exc_info=presentable(failure.error) if failure and is_first else None,

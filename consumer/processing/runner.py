@@ -172,7 +172,7 @@ class Runner:
             or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
             # The barrier only checks that a ledger row exists, which proves nothing about these.
             or any(
-                item.waiting or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
+                item.leased_retry or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
                 for item, outcome in outcomes.items()
             )
         )
@@ -191,7 +191,7 @@ class Runner:
             self._flushed_at = time.monotonic()
         for item, outcome in outcomes.items():
             # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
-            if not durable or (outcome is DUPLICATE and not item.waiting):
+            if not durable or (outcome is DUPLICATE and not item.leased_retry):
                 self._unflushed.append(item)
                 self._needs_barrier = True
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
@@ -215,7 +215,9 @@ class Runner:
         """
         skipped = (HELD, IGNORED) if search_duplicates else (HELD, IGNORED, None)
         checked = {
-            item: item.event.id for item in items if item.outcome not in skipped and item.event and not item.waiting
+            item: item.event.id
+            for item in items
+            if item.outcome not in skipped and item.event and not item.leased_retry
         }
         if not checked:
             return

@@ -189,3 +189,16 @@ def _prepare_commit(session: Session) -> None:
 
 def _has_changes(session: Session) -> bool:
     return bool(session.new or session.dirty or session.deleted)
+
+
+def has_statement_listeners(session: Session, connection: sqlalchemy.Connection) -> bool:
+    """Return whether bypassing SQLAlchemy would hide a statement from a listener, a subclass or the log."""
+    # SQLAlchemy has no documented way to ask whether an event has listeners.
+    orm, core = session.dispatch, connection.dispatch
+    return bool(
+        type(session).execute is not Session.execute
+        or (orm.do_orm_execute or orm.after_begin or orm.after_transaction_create or orm.after_transaction_end)
+        or (orm.after_rollback or orm.after_soft_rollback)
+        or (core.before_execute or core.after_execute or core.before_cursor_execute or core.after_cursor_execute)
+        or connection.engine.echo
+    )

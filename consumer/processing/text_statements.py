@@ -8,6 +8,8 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 from sqlalchemy.types import NullType
 
+from consumer.processing.sessions import has_statement_listeners
+
 
 def driver_sql(statement: object, session: Session, connection: sqlalchemy.Connection) -> str | None:
     """Return the statement as psycopg takes it, or None if SQLAlchemy would do more than pass it on.
@@ -16,7 +18,7 @@ def driver_sql(statement: object, session: Session, connection: sqlalchemy.Conne
     """
     if type(statement) is not sqlalchemy.TextClause or statement.get_execution_options():
         return None
-    if _is_observed(session, connection) or not all(map(_is_plain_parameter, statement.get_children())):
+    if has_statement_listeners(session, connection) or not all(map(_is_plain_parameter, statement.get_children())):
         return None
     return _compile(statement.text, connection.dialect)
 
@@ -27,18 +29,6 @@ def _is_plain_parameter(element: object) -> bool:
         and isinstance(element.type, NullType)
         and element.required
         and not (element.expanding or element.literal_execute)
-    )
-
-
-def _is_observed(session: Session, connection: sqlalchemy.Connection) -> bool:
-    # SQLAlchemy has no documented way to ask whether an event has listeners.
-    orm, core = session.dispatch, connection.dispatch
-    return bool(
-        type(session).execute is not Session.execute
-        or (orm.do_orm_execute or orm.after_begin or orm.after_transaction_create or orm.after_transaction_end)
-        or (orm.after_rollback or orm.after_soft_rollback)
-        or (core.before_execute or core.after_execute or core.before_cursor_execute or core.after_cursor_execute)
-        or connection.engine.echo
     )
 
 

@@ -219,7 +219,7 @@ class Transactions:
         if self._connection is None:
             self._connection = self._check_out()
         if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
-            raise DatabaseUnavailable("this process is exiting, and begins no more transactions")
+            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
         return self._connection
 
     def _check_out(self) -> sqlalchemy.Connection:
@@ -246,7 +246,7 @@ class Transactions:
 
     def _opening(self, unit: Unit) -> list[Statement]:
         item = unit[0]
-        if len(unit) > 1 or item.event is None or item.waiting or not item.is_runnable:
+        if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
             return []
         claim = self._ledger.claim_one(item.event.id, item.entity, item.version, self._lock_wait.seconds)
         try:
@@ -290,7 +290,7 @@ def driver_connection(connection: sqlalchemy.Connection) -> Connection:
     if raw.autocommit:
         raise SettingsError(
             "the consumer's engine is in AUTOCOMMIT mode: an event's ledger row and its effect would not be one "
-            "transaction, and a crash between them would lose the event; leave isolation_level out"
+            "transaction, and a crash between them would lose the event; remove isolation_level"
         )
     return raw
 

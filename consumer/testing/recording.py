@@ -29,7 +29,7 @@ _BY_PSYCOPG = re.compile(r'INSERT INTO "[^"]+"."outbox" \("(event_id.*?)"\) VALU
 
 @contextmanager
 def capture_events(target: sqlalchemy.Connection, recorded: list[Event]) -> Iterator[None]:
-    """Append the events recorded on `target` to `recorded`. Only PostgreSQL has an outbox, so others skip the insert."""
+    """Append the events recorded on `target` to `recorded`. Databases other than PostgreSQL skip the insert."""
 
     def seen(connection: Any, statement: Any, several: Any, parameters: Any, options: Any) -> Any:
         if not isinstance(statement, sqlalchemy.Insert) or not {"xid", "event_id"} <= set(statement.table.c.keys()):

@@ -65,7 +65,7 @@ class Rehearsal:
         dice = random.Random(result.seed)
         left = [self._delivery(event) for _ in range(times) for event in events]
         if shuffled:
-            print(f"consumer.testing: the order is that of seed={result.seed}")  # pytest shows it on failure
+            print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             dice.shuffle(left)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
         self._run_waiting(self._ledger.wake_types(self._consumer), tried := Counter[int]())
@@ -110,6 +110,4 @@ class Rehearsal:
         Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
         self._reporter.add_to_result(items)
         if any(item.outcome is Outcome.HELD for item in items):
-            raise AssertionError(
-                "the session's transactions fail, so that not even a failure can be written down; see the log"
-            )
+            raise AssertionError("the session's transactions fail, so the failure cannot be recorded; see the log")

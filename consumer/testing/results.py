@@ -97,7 +97,7 @@ class ResultReporter(Reporter):
             assert item.event is not None
             self.result.note(item.event, str(item.outcome))
             if item.failure:
-                tries = item.waiting.tries if item.waiting else 0
+                tries = item.leased_retry.tries if item.leased_retry else 0
                 self.result.failures.append(Failed(item.event, item.failure.error, tries + 1))
             if item.outcome is Outcome.APPLIED and item.result.json:
                 self.result.returned[item.event.id] = decode_json(item.result.json)
@@ -106,12 +106,12 @@ class ResultReporter(Reporter):
 
 
 def raise_failures(result: Result) -> None:
-    hint = f"deliver(seed={result.seed}, …) repeats it; with strict=False the result tells"
+    hint = f"deliver(seed={result.seed}, …) reproduces this; pass strict=False to inspect the result"
     for failure in result.failures:
         with suppress(AttributeError):  # frozen dataclasses reject assignment
             failure.error.add_note(f"with {failure.event.type} {failure.event.id}; {hint}")
         raise failure.error
-    for some, what in ((result.dead, "was put aside"), (result.waiting, "waits")):
+    for some, what in ((result.dead, "was dead-lettered"), (result.waiting, "waits")):
         for each in some:
             if each.reason != "gap" and result.outcome(each.event):  # skip events left from earlier calls
                 error = f" ({each.error})" if each.error else ""

@@ -53,7 +53,7 @@ class SessionTransactions:
         given = given() if isinstance(given, scoped_session) else given
         if type(given).__name__.startswith("Async"):
             raise SettingsError(
-                "session: must make a Session, not an AsyncSession; async handlers get one that is over it"
+                "session: must create a Session, not an AsyncSession; it is wrapped for async handlers"
             )
         self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
         self._session: Session = Session(_placeholder_engine()) if self._is_stand_in else given
@@ -63,7 +63,7 @@ class SessionTransactions:
             self._session.flush()
             self.connection = self._session.connection()
         except sqlalchemy.exc.SQLAlchemyError as error:
-            raise SettingsError(f"session: it cannot begin a transaction: {brief(error)}") from error
+            raise SettingsError(f"session: cannot begin a transaction: {brief(error)}") from error
         self.raw: Any = self.connection.connection.driver_connection
         if isinstance(self.raw, sqlite3.Connection) and not self.raw.in_transaction:
             self.connection.exec_driver_sql("BEGIN")  # otherwise releasing the savepoint would commit
@@ -128,7 +128,7 @@ class SessionTransactions:
         """Return the handler, wrapped to receive the stand-in if there is one."""
         if not self._is_stand_in:
             if handler.raw and not isinstance(self.raw, psycopg.Connection):
-                raise SettingsError("a handler with raw=True needs a session over psycopg, or a stand-in of yours")
+                raise SettingsError("a handler with raw=True needs a session that uses psycopg, or a mock session")
             return handler
         given = self._stand_in
 

@@ -33,7 +33,7 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
 
 @pytest.fixture
 def start(database_url: str) -> Iterator[Callable[..., Worker]]:
-    """Makes workers whose failed deliveries come again after 50 ms; they are closed at the end."""
+    """Create workers that reclaim deliveries after 50 ms, and close them afterwards."""
     with ExitStack() as stack:
 
         def make(consumer: Consumer, transport: MemoryTransport, **options: Any) -> Worker:

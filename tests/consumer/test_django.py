@@ -80,7 +80,7 @@ def test_another_database_than_postgresql_is_refused_by_name(django_database_url
 
 
 class Shop:
-    """A consumer of one type; what its handler does is given with the events."""
+    """A consumer of one type, whose handler is passed with the events."""
 
     def __init__(self, url: str) -> None:
         self.url, self.work = url, lambda: None
@@ -168,7 +168,7 @@ def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
         with pytest.raises(IntegrityError), transaction.atomic():
             total()
         total("omar")
-        assert len(list(Total.objects.select_for_update().iterator(chunk_size=1))) == 2  # a cursor of the server's
+        assert len(list(Total.objects.select_for_update().iterator(chunk_size=1))) == 2  # a server-side cursor
 
     assert shop(work) == APPLIED
     assert count(shop.url, "orders_total") == 2
@@ -195,7 +195,7 @@ def test_errors_are_classified_as_without_django(shop: Shop) -> None:
     assert shop(lambda: (total(), total())) == RETRY
     ((name, attempts, error),) = shop.failures
     assert (name, attempts) == ("UniqueViolation", 1)
-    assert "ali" not in error  # values are not written down
+    assert "ali" not in error  # values are not stored
     shop(deadlock)
     assert [(name, attempts) for name, attempts, _ in shop.failures][1:] == [("DeadlockDetected", 0)]
 

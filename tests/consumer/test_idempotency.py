@@ -1,4 +1,4 @@
-"""`first_time`: a key is new in exactly one transaction that commits, on every kind of connection that is taken."""
+"""`first_time`: a key is new in exactly one committed transaction, on every supported connection type."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ BAD_SCOPES: list[tuple[Any, str]] = [
 
 @on_every_kind
 async def test_o_66_o_67_o_68_o_71_o_72_what_is_no_key_is_refused_before_any_sql(doing: Doing, url: str) -> None:
-    """What has several written forms (numbers, times, ids) is the caller's to write; the business row still commits."""
+    """The caller must format numbers, times and IDs as strings. The business row still commits."""
     assert await first(doing, "business")
     for key, message in BAD_KEYS:
         with pytest.raises(InvalidKey, match=message) as refused:
@@ -167,7 +167,7 @@ async def test_o_66_o_68_o_71_o_72_every_text_is_a_key_of_its_own(doing: Doing, 
 
 
 def test_ids_of_keys_are_the_same_in_every_version(url: str) -> None:
-    """Were they not, every key would be new after an update."""
+    """Otherwise every key would be new after an upgrade."""
     with psycopg.connect(url) as connection:
         assert first_time(connection, SCOPE, "évt_1")
     assert keys(url) == [(f"once:{SCOPE}", uuid.UUID("1f118b0a-831b-54ef-bf08-36306ee3d82f"))]
@@ -212,7 +212,7 @@ def test_the_second_waits_for_the_end_of_the_first(url: str, pool: ThreadPoolExe
 
 
 def test_of_many_at_once_one_commits_what_it_does(url: str, pool: ThreadPoolExecutor) -> None:
-    """Some of those whose turn it is give up, or die; the next takes the place."""
+    """When the transaction that holds the key rolls back or disconnects, the next one takes over."""
     with psycopg.connect(url) as connection:
         connection.execute("DROP TABLE IF EXISTS charges; CREATE TABLE charges (key text)")
     start = threading.Barrier(16)
@@ -266,7 +266,7 @@ def test_at_repeatable_read_the_second_is_refused_and_knows_when_it_tries_again(
 @pytest.mark.parametrize("cut", ["before", "after"])
 @pytest.mark.parametrize("kind", ["session", "psycopg"])
 def test_a_commit_without_an_answer_is_asked_about_by_the_key(url: str, kind: str, cut: Any) -> None:
-    """The caller does not know whether it was committed; when it tries again, the key does."""
+    """The commit's result is unknown to the caller; the key resolves it on retry."""
     with Proxy(port_of(url)) as proxy:
         proxy.cut_at(b"COMMIT", lambda number: cut if number == 1 else None)
         with (
@@ -288,7 +288,7 @@ def test_a_commit_without_an_answer_is_asked_about_by_the_key(url: str, kind: st
 
 @pytest.mark.parametrize("raw", [False, True])
 def test_a_handler_that_fails_gives_its_key_back_to_the_next_one_of_the_batch(url: str, raw: bool) -> None:
-    """One alert a customer, say, whatever the number of events: the key of a try that failed is new again."""
+    """For example, one alert per customer: a failed attempt does not consume the key."""
     consumer, found = Consumer("alerts", topics=["accounts"]), []
 
     @consumer.on("credited", raw=raw)
@@ -450,7 +450,7 @@ def test_keys_are_forgotten_when_the_consumers_of_the_schema_forget_and_not_with
                 "now() - interval '1 hour'",
                 (days,),
             )
-        assert ledger.keeper(connection, 0) is None  # no consumer: nobody is there who forgets, nor says since when
+        assert ledger.keeper(connection, 0) is None  # without a consumer, no retention period applies
         ledger.remember(connection, 30 * DAY, {"payments": (None, DAY)})
         assert ledger.delete_old(connection, ledger.needed_since(connection, DAY), 100) == 1
         with connection.transaction():

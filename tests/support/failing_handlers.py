@@ -16,7 +16,7 @@ APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 
 
 def bad(handler: Any, **options: Any) -> Consumer:
-    """A consumer whose events of type ``bad`` meet this handler; others are credits."""
+    """A consumer that passes events of type ``bad`` to this handler and credits the others."""
     consumer = wallet()
     consumer.on("bad", **options)(handler)
     return consumer
@@ -28,5 +28,5 @@ def three(kind: str = "bad") -> list[Delivery]:
 
 
 def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Actions of our errors."""
+    """Return the actions of logged errors."""
     return [r.action for r in caplog.records if r.levelno >= logging.ERROR and not r.name.startswith("sqlalchemy")]  # type: ignore[attr-defined]

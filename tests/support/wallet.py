@@ -1,4 +1,4 @@
-"""Test support: wallet."""
+"""A sample wallet consumer, its tables and its events."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TABLES = """
 
 
 class Base(DeclarativeBase):
-    """Of the handlers' own tables."""
+    """Base class of the handlers' tables."""
 
 
 class Name(Base):
@@ -54,7 +54,7 @@ def deliveries(*entries: Fields, first: int = 1, stream: str = TOPIC) -> list[De
 
 
 class Database:
-    """The test's database, looked at past the product."""
+    """Direct access to the test database."""
 
     def __init__(self, url: str, consumer: str = "ledger") -> None:
         self.url, self.consumer = url, consumer
@@ -86,7 +86,7 @@ class Database:
         return Counter(self.all("SELECT reason FROM public.message_failures WHERE consumer = %s", self.consumer))
 
     def let_go(self) -> None:
-        """The time of all that waits has come."""
+        """Make all retries and parked events due."""
         self.connection.execute("UPDATE public.message_failures SET next_attempt_at = now() WHERE lease IS NULL")
 
     @property
@@ -103,7 +103,7 @@ def stored_outcomes(
 
 
 def again(processor: Processor, database: Database) -> list[Outcome | None]:
-    """Run all that waits, as if its time had come, oldest first."""
+    """Run all retries and parked events immediately, oldest first."""
     database.let_go()
     outcomes: list[Outcome | None] = []
     while leased := processor.due(60, 500)[0]:
@@ -112,7 +112,7 @@ def again(processor: Processor, database: Database) -> list[Outcome | None]:
 
 
 def credit(event: Envelope, session: Session) -> None:
-    """Counts always: an effect row without any unique constraint, and the balance."""
+    """Insert an effect row and update the balance. Not idempotent, so duplicates are visible."""
     values = {"c": "ledger", "e": event.id, "a": Decimal(event.payload["amount"]), "k": event.key}
     session.execute(text("INSERT INTO public.effects VALUES (:c, :e, :a)"), values)
     session.execute(
@@ -125,7 +125,7 @@ def credit(event: Envelope, session: Session) -> None:
 
 
 def rename(event: Envelope, session: Session) -> None:
-    """Sets, without looking at what is there: the order is the consumer's to keep."""
+    """Overwrite unconditionally, so that ordering depends on the consumer."""
     session.execute(
         text(
             "INSERT INTO public.accounts (id, name, version) VALUES (:k, :n, :v) "
@@ -148,7 +148,7 @@ def wallet(*, name: str = "ledger") -> Consumer:
 
 
 def drain(worker: Worker, transport: MemoryTransport, *, group: str = "ledger", deliveries: int) -> Counter[Outcome]:
-    """Run rounds until so many deliveries ended for good; then nothing may be pending."""
+    """Run the worker until the given number of deliveries have finished, and assert that none is pending."""
     total: Counter[Outcome] = Counter()
 
     def done() -> bool:

@@ -1,4 +1,4 @@
-"""What a user may register on a `Consumer`, and how the command line finds it."""
+"""Handler registration on a `Consumer`, and loading a consumer by name."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from consumer import Consumer, Order, handlers
+from consumer import Consumer, Order
 from consumer.cli import load
 from consumer.handlers import Registered
 from outbox.errors import SettingsError
@@ -69,7 +69,7 @@ def test_queues_are_topics_of_their_own() -> None:
         ({"queues": "mail"}, "queues: must be a list of queues, not one string"),
         ({"queues": ["mail"], "topics": ["payments"]}, "topics or queues, not both"),
         ({"queues": []}, "at least one topic or queue"),
-        ({"topics": ["queue/mail"]}, "topics: one is a queue's; say queues="),
+        ({"topics": ["queue/mail"]}, "topics: a name refers to a queue; use queues="),
         *[
             ({"queues": [name]}, "queues: one of a queue must be queue/ and a name that matches")
             for name in ("a/b", "queue/mail", "")
@@ -89,12 +89,12 @@ def test_jobs_have_handlers_of_their_own() -> None:
     registered = mailer.handler("send")
     assert registered
     assert (registered.function, registered.order, registered.timeout_seconds) == (nothing, Order.ANY, 5)
-    with pytest.raises(SettingsError, match="'send' has a handler already"):
+    with pytest.raises(SettingsError, match="'send' already has a handler"):
         mailer.job("send")(nothing)
     for register in (mailer.on, mailer.on_batch):
-        with pytest.raises(SettingsError, match="is for consumers of topics, job for those of queues"):
+        with pytest.raises(SettingsError, match="is for consumers of topics; use job for queues"):
             register("send")
-    with pytest.raises(SettingsError, match="job is for consumers of queues, on and on_batch for those of topics"):
+    with pytest.raises(SettingsError, match="job is for consumers of queues; use on or on_batch for topics"):
         wallet.job("send")
 
 
@@ -135,7 +135,7 @@ def test_one_function_may_handle_several_types(wallet: Consumer) -> None:
 
 def test_a_type_has_one_handler(wallet: Consumer) -> None:
     wallet.on("paid")(nothing)
-    with pytest.raises(SettingsError, match="'paid' has a handler already"):
+    with pytest.raises(SettingsError, match="'paid' already has a handler"):
         wallet.on("paid")(nothing)
 
 
@@ -144,7 +144,7 @@ def test_a_type_is_not_both_handled_and_ignored(wallet: Consumer) -> None:
     wallet.ignore("refunded")
     with pytest.raises(SettingsError, match="'paid' has a handler"):
         wallet.ignore("other", "paid")
-    with pytest.raises(SettingsError, match="'refunded' has a handler already or is ignored"):
+    with pytest.raises(SettingsError, match="'refunded' already has a handler or is ignored"):
         wallet.on("refunded")(nothing)
 
 
@@ -211,14 +211,14 @@ def test_async_handlers_are_recognised(wallet: Consumer, handler: Any, expected:
 
 
 def test_async_handlers_are_not_raw(wallet: Consumer) -> None:
-    with pytest.raises(SettingsError, match="asynchronous, is async, and cannot be raw"):
+    with pytest.raises(SettingsError, match="asynchronous, is async and cannot use raw=True"):
         wallet.on("paid", raw=True)(asynchronous)
 
 
 def test_async_handlers_need_greenlet(wallet: Consumer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "find_spec", lambda name: None)
+    monkeypatch.setattr("consumer.handlers.signatures.find_spec", lambda name: None)
     wallet.on("paid")(nothing)
-    with pytest.raises(SettingsError, match=r"'refunded', asynchronous, is async: that needs greenlet \(pip install"):
+    with pytest.raises(SettingsError, match=r"'refunded', asynchronous, is async and requires greenlet \(pip install"):
         wallet.on("refunded")(asynchronous)
 
 
@@ -278,7 +278,7 @@ def test_order_is_an_order(wallet: Consumer, order: Any) -> None:
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The current directory, whose modules are forgotten afterwards."""
+    """A working directory whose modules are unloaded afterwards."""
     before, path = set(sys.modules), list(sys.path)
     monkeypatch.chdir(tmp_path)
     yield tmp_path

@@ -1,4 +1,4 @@
-"""Typed payloads: which annotations count, what a payload becomes by them, and what is said of one that does not fit."""
+"""Typed payloads: supported annotations, decoding and mismatch errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ import pydantic.dataclasses
 import pytest
 
 from consumer import Consumer
-from consumer.handlers.payloads import Payload, payload_of
+from consumer.handlers.payloads import Payload
+from consumer.handlers.signatures import payload_of
 from outbox import Envelope, Event
 from outbox.envelope import decode_json
 from outbox.errors import PayloadMismatch, SettingsError
@@ -97,7 +98,7 @@ def received(payload: Any, **fields: Any) -> Envelope:
 
 
 def foreign(data: str | bytes) -> Envelope:
-    """What a producer wrote that is not ours."""
+    """An event from a third-party producer."""
     return Envelope(uuid.uuid4(), "payments", "paid", data if isinstance(data, bytes) else data.encode(), None)
 
 
@@ -213,13 +214,13 @@ def misled_too(event: Model, session: Any) -> None: ...
             r"the annotation of event, Envelope\[Nowhere\], cannot be resolved .*NameError: name 'Nowhere'",
         ),
         (broken, False, "cannot be resolved"),
-        (impossible, False, r"Strange cannot be the type of a payload: no JSON is a complex"),
+        (impossible, False, r"Strange cannot be the type of a payload: JSON cannot be decoded as complex"),
         (ambiguous, False, "cannot be the type of a payload: Type unions may not contain more than one"),
-        (misled, False, r"gets envelopes: annotate event with Envelope\[.*Payment\]"),
-        (misled_too, False, r"gets envelopes: annotate event with Envelope\[.*Model\]"),
-        (payments, False, "gets one event, but events is annotated with list"),
-        (payment, True, r"gets many events: annotate event with list\[.*Envelope\[.*Payment\]\]"),
-        (enveloped, True, r"gets many events: annotate event with list"),
+        (misled, False, r"receives envelopes: annotate event with Envelope\[.*Payment\]"),
+        (misled_too, False, r"receives envelopes: annotate event with Envelope\[.*Model\]"),
+        (payments, False, "receives one event, but events is annotated with list"),
+        (payment, True, r"receives a list of events: annotate event with list\[.*Envelope\[.*Payment\]\]"),
+        (enveloped, True, r"receives a list of events: annotate event with list"),
     ],
 )
 def test_annotations_that_cannot_be_used(handler: Any, batch: bool, says: str) -> None:
@@ -309,9 +310,9 @@ def test_o_66_a_lone_surrogate_of_a_strangers_is_no_text() -> None:
 def test_o_69_bytes_are_for_handlers_that_want_bytes() -> None:
     binary = received(b"\xff\xfe\x00\x80", content_type="application/octet-stream")
     assert typed(bytes, binary) == b"\xff\xfe\x00\x80"
-    assert refusal(Payment, binary) == "payload: is application/octet-stream, the handler wants JSON"
-    assert refusal(Model, binary) == "payload: is application/octet-stream, the handler wants JSON"
-    assert refusal(bytes, received({})) == "payload: is application/json, the handler wants bytes"
+    assert refusal(Payment, binary) == "payload: is application/octet-stream, but the handler expects JSON"
+    assert refusal(Model, binary) == "payload: is application/octet-stream, but the handler expects JSON"
+    assert refusal(bytes, received({})) == "payload: is application/json, but the handler expects bytes"
 
 
 def test_unions_by_tag() -> None:
@@ -362,8 +363,8 @@ class Holder(msgspec.Struct, forbid_unknown_fields=True):
         (Payment, {"amount": "1", "at": "secret"}, "payload.at: Invalid RFC3339 encoded datetime"),
         (Payment, {"amount": "1", "lines": [{"price": "1"}, {"price": None}]}, "payload.lines[1].price: Expected `decimal`, got `null`"),
         (Payment, {"amount": "1", "notes": {"secret": {"price": "x"}}}, "payload.notes[...].price: Invalid decimal string"),
-        (Holder, {"guarded": {"amount": 1}}, "payload.guarded: is refused by its type: ValueError"),
-        (Holder, {"guarded": {"amount": 2}}, "payload: is refused by its type: KeyError"),
+        (Holder, {"guarded": {"amount": 1}}, "payload.guarded: failed validation: ValueError"),
+        (Holder, {"guarded": {"amount": 2}}, "payload: failed validation: KeyError"),
         (Holder, {"by_id": {"secret": 1}}, "payload.by_id.<key>: Invalid UUID"),
         (Holder, {"kind": "secret"}, "payload.kind: Invalid enum value"),
         (Holder, {"kind": 4711}, "payload.kind: Invalid enum value"),

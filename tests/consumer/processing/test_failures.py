@@ -1,4 +1,4 @@
-"""Who is blamed for what fails in a consumer, and that one bad event or setting does not stop, lose or double the others."""
+"""Failure classification. A bad event must not block, lose or duplicate other events."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_an_event_that_costs_its_connection_stops_nobody_else(
 def test_an_event_that_crashes_postgresql_stops_nobody_else(
     own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The server ends all connections and is in recovery for a while: it looks like an outage, again and again."""
+    """Each crash closes all connections and starts recovery, which resembles a repeated outage."""
     server = own_postgres()
     schemas.upgrade(server.url, "consumer")
     database = Database(server.url)
@@ -196,7 +196,7 @@ def test_a_server_that_cannot_work_is_nobodys_fault(
 ) -> None:
     assert Processor(bad(raises(state)), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert Processor(bad(raises(state)), engine).process(deliveries(entry("bad"))) == [RETRY]
-    counted = "start 1 of 5" if state == "57P01" else "not counted"  # that is as good as a lost connection
+    counted = "start 1 of 5" if state == "57P01" else "not counted"  # equivalent to a lost connection
     assert caplog.text.count(counted) == 2
     assert database.effects == 2
     assert database.all("SELECT attempts, tries FROM public.message_failures") == [(0, 1), (0, 1)]
@@ -259,7 +259,7 @@ def test_deadlocks_are_tried_again_at_once(state: str, database: Database, engin
 
 @pytest.mark.parametrize("raw", [True, False], ids=["psycopg", "session"])
 def test_a_migration_under_way_costs_no_attempt(raw: bool, database: Database, start: Callable[..., Worker]) -> None:
-    """What a connection keeps prepared has other columns then; the same connection goes on."""
+    """The migration changes the columns of a prepared statement. The connection stays in use."""
     database.connection.execute("CREATE TABLE public.wide (a int)")
     query, prepared = "SELECT * FROM public.wide", list[int]()
 
@@ -485,7 +485,7 @@ def rows_as_dicts(event: Envelope, connection: Any) -> None:
 
 
 def test_how_a_handler_reads_rows_applies_nothing_twice(database: Database, engine: sqlalchemy.Engine) -> None:
-    """The ledger took a dict that said that nothing was fresh for an event that was."""
+    """A handler's dict row factory must not make the ledger treat a duplicate as new."""
     processor, before = Processor(bad(rows_as_dicts, raw=True), engine), deliveries(entry(subject="A"))
     assert processor.process(before) == [APPLIED]
     assert processor.process(deliveries(entry("bad"))) == [APPLIED]
@@ -515,7 +515,7 @@ def test_role_set_by_a_handler_does_not_affect_the_ledger(
 
 
 def test_a_failure_counts_where_every_connection_has_settings_of_its_own(database: Database) -> None:
-    """They are no handler's, though they look like it: on a new connection, too."""
+    """Connection defaults must not be mistaken for a handler's settings, even after reconnecting."""
     own = sqlalchemy.create_engine(database.url.replace("postgresql:", "postgresql+psycopg:"))
 
     @sqlalchemy.event.listens_for(own, "connect")
@@ -564,7 +564,7 @@ def pipeline_and_leave(event: Envelope, connection: Any) -> None:
 def test_a_command_that_a_handler_leaves_at_work_holds_nobody_up(
     handler: Any, outcome: Outcome, database: Database, engine: sqlalchemy.Engine
 ) -> None:
-    """The process waited for ever, for the server or for the connection's lock."""
+    """An unfinished command could block forever on the server or the connection's lock."""
     processor = Processor(bad(handler, raw=True), engine)
     assert processor.process(three()) == [APPLIED, outcome, APPLIED]
     assert processor.process(deliveries(entry(), first=9)) == [APPLIED]
@@ -573,7 +573,7 @@ def test_a_command_that_a_handler_leaves_at_work_holds_nobody_up(
 
 
 class Mute(Exception):
-    """Has no text, and says so with an error that has none either."""
+    """Converting it to text raises an error that cannot be converted either."""
 
     def __str__(self) -> str:
         raise self
@@ -708,7 +708,7 @@ def test_one_debug_line_for_each_batch(
 
 
 class Counted(MemoryTransport):
-    """Says what was asked of it, in order; a look for others' deliveries takes as long as is said."""
+    """Records calls in order. Scanning pending deliveries takes a configurable time."""
 
     def __init__(self, look_seconds: float = 0.0) -> None:
         super().__init__()
@@ -722,9 +722,9 @@ class Counted(MemoryTransport):
         return found
 
     def claim(self, *arguments: Any) -> Claim:
-        self._look.wait(self._look_seconds)  # never set: the time it takes
+        self._look.wait(self._look_seconds)  # never set; simulates latency
         found = super().claim(*arguments)
-        if arguments[2] == TOPIC:  # not the side stream
+        if arguments[2] == TOPIC:  # not the replay stream
             self.asked.append(f"claim {len(found.deliveries)}")
         return found
 
@@ -749,7 +749,7 @@ def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, star
 def test_long_pending_lists_are_walked_less_often(
     look_seconds: float, most: int, database: Database, start: Callable[..., Worker]
 ) -> None:
-    """A look that takes 50 ms is followed by a pause of 2.5 s, not of 20 ms."""
+    """A 50 ms scan delays the next one by 2.5 s instead of 20 ms."""
     transport = Counted(look_seconds)
     worker = start(wallet(), transport, claim_seconds=60)
     for _ in range(50):
@@ -772,7 +772,7 @@ def test_batch_size_limits_a_group_across_lanes(database: Database, start: Calla
     assert worker.run_once() == {APPLIED: 3}
     assert database.all(per_transaction) == [1] * 6
     assert sum(transport.pending("ledger", f"{TOPIC}:{lane}") for lane in range(4)) == 6
-    worker.close()  # hands back the rest
+    worker.close()  # releases the rest
     other = start(wallet(), transport, batch_size=3, lanes=lanes, claim_seconds=3600)
     assert other.run_once() == {APPLIED: 3}
     assert other.run_once() == {APPLIED: 3}
@@ -780,7 +780,7 @@ def test_batch_size_limits_a_group_across_lanes(database: Database, start: Calla
 
 
 def test_progress_is_a_round_that_ended(database: Database, start: Callable[..., Worker]) -> None:
-    """Also an empty one, and none while PostgreSQL fails."""
+    """Empty iterations count as progress; iterations in which PostgreSQL fails do not."""
     transport = MemoryTransport()
     worker = start(wallet(), transport, backoff_max_seconds=0.02)
 
@@ -790,7 +790,7 @@ def test_progress_is_a_round_that_ended(database: Database, start: Callable[...,
     assert status() == "waits"
     thread = threading.Thread(target=worker.run, daemon=True)
     thread.start()
-    eventually(lambda: status() == "ok")  # nothing has come
+    eventually(lambda: status() == "ok")  # no deliveries
     failures: list[int] = []
     process = worker._processor.run
 

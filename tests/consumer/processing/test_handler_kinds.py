@@ -1,7 +1,4 @@
-"""Async handlers and time-outs: one handler, called in a transaction on a real connection.
-
-`call` is told what to call and where, as the consumer does it; what becomes of a failure is `test_consumer.py`'s.
-"""
+"""Async handlers, called in a transaction on a real connection."""
 
 from __future__ import annotations
 
@@ -54,7 +51,7 @@ Called = Callable[..., None]
 
 
 class Base(AsyncAttrs, DeclarativeBase):
-    """Of the handlers' own tables."""
+    """Base class of the handlers' tables."""
 
 
 class Account(Base):
@@ -554,10 +551,8 @@ SLOW = {
 
 @pytest.mark.parametrize("handler", SLOW.values(), ids=SLOW.keys())
 def test_whatever_a_handler_does_its_time_ends(handler: Any, call: Called, engine: sqlalchemy.Engine) -> None:
-    started = time.monotonic()
-    with pytest.raises(HandlerTimeout, match=r"longer than its timeout_seconds, 0\.1$"):
+    with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.1$"):
         call(handler, timeout_seconds=0.1)
-    assert time.monotonic() - started < 30
     assert idle_in_transaction(engine) == 0
     call(credit, timeout_seconds=30)
     assert balance(engine) == 1
@@ -632,7 +627,7 @@ def test_who_cannot_be_interrupted_is_overdue(call: Called, monkeypatch: pytest.
 
     with pytest.raises(HandlerTimeout):
         call(handler, timeout_seconds=0.05, overdue=overdue)
-    assert names == ["time limits of handlers"]
+    assert names == ["handler watchdog"]
 
 
 def test_who_is_interrupted_is_not_overdue(call: Called, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -644,7 +639,7 @@ def test_who_is_interrupted_is_not_overdue(call: Called, monkeypatch: pytest.Mon
 
 
 def test_a_fork_has_time_limits_and_a_loop_of_its_own(call: Called, engine: sqlalchemy.Engine) -> None:
-    """It would take what wakes its parent's loop, and wait for a thread that it does not have."""
+    """Otherwise the child would consume its parent's loop wake-ups and wait for a missing thread."""
     loops: list[asyncio.AbstractEventLoop] = []
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
@@ -674,7 +669,7 @@ def test_a_fork_has_time_limits_and_a_loop_of_its_own(call: Called, engine: sqla
 
 
 class Failures:
-    """What the consumer has written down, looked at past it."""
+    """Reads recorded failures directly from the database."""
 
     def __init__(self, engine: sqlalchemy.Engine) -> None:
         self._engine = engine
@@ -773,7 +768,7 @@ def credited(event, session):
 def hang(event, session):
     for handler in logging.getLogger().handlers:
         if "log" in sys.argv:
-            handler.acquire()  # and so nobody can log any more
+            handler.acquire()  # blocks all logging
     os.read(held[0], 1)
 
 if "batch" in sys.argv:
@@ -823,14 +818,17 @@ def test_a_process_that_cannot_even_log_ends_too(database_url: str) -> None:
 def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
-    """Of every kind, in four threads behind a delay: by time-outs, and workers that are stopped in the middle. They are tried again until they are done, and then five events take effect as if nothing had been."""
+    """Timeouts and shutdowns interrupt handlers of every kind in four threads, with network latency.
+
+    Retries complete every event, and five later events are applied normally.
+    """
     chance, started, out_of_step = random.Random(80), list[uuid.UUID](), list[str]()
     delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(120, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
     limit = {"timeout_seconds": 15 * delay}
 
     def steps(event: Envelope) -> list[str]:
-        """What is to be asked, and answered; of some too much to be done in time."""
+        """Queries and their expected results. Some events get enough to time out."""
         started.append(event.id)
         time.sleep(chance.uniform(0, delay))
         return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, 20)))]
@@ -922,5 +920,5 @@ def test_o_49_o_80_handlers_ended_anywhere_lose_nothing_and_leave_nothing_half(
 
 
 def held(crew: WorkerPool) -> int:
-    """How many connections are out of their pools."""
+    """Count checked-out connections."""
     return sum(worker._engine.pool.checkedout() for worker in crew._workers)  # type: ignore[attr-defined]

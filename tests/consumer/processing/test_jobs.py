@@ -1,5 +1,4 @@
-"""What a consumer of queues does with jobs, PostgreSQL's side: results, failures, how many at once, cancelling. Jobs come from a
-`MemoryTransport` here, to which a queue is a stream; `test_queues.py` has the queues themselves."""
+"""Job results, failures and batch sizes on PostgreSQL, with a `MemoryTransport` as the queue."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ SOON = Retry(attempts=1000, first_seconds=0.02, longest_seconds=0.02)
 
 
 class Told(MemoryTransport):
-    """Keeps what it is told of jobs; may fail to be told, and to give a job up."""
+    """Records job statuses. Status updates and releases can be made to fail."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -151,7 +150,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
 def test_how_a_job_ended_is_told_its_queue(
     db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
 ) -> None:
-    """With what its handler returned; one that failed waits in PostgreSQL, and what becomes of it is told after that."""
+    """The status includes the result. A failed job is retried from PostgreSQL and its status is updated afterwards."""
     consumer, broken = mailer(), [True]
 
     @consumer.job("send")
@@ -175,7 +174,7 @@ def test_how_a_job_ended_is_told_its_queue(
     assert queue.last(rejected) == Settled("failed", error=f"Reject: no such address ({place.format(first + 6)})")
     assert queue.last(noise) == Settled("completed")
     assert queue.last(unknown) == Settled("waiting")
-    note = "its result is not kept: 70,002 bytes of JSON, more than 65,536"
+    note = "the result was not stored: 70,002 bytes of JSON, more than 65,536"
     assert queue.last(large) == Settled("completed", error=note)
     assert queue.settled[fails][0] == Settled(
         "waiting", error=f"ValueError: the server is busy ({place.format(first + 4)})"
@@ -242,7 +241,7 @@ def test_a_result_that_is_no_json_fails_nothing(
     drain(start(consumer), lambda: job in queue.settled)
     assert queue.last(job).status == "completed"
     assert queue.last(job).result is None
-    assert str(queue.last(job).error).startswith("its result is not kept: InvalidEvent: result")
+    assert str(queue.last(job).error).startswith("the result was not stored: InvalidEvent: result")
 
 
 def test_a_generator_is_no_result(db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]) -> None:
@@ -260,7 +259,7 @@ def test_a_generator_is_no_result(db: psycopg.Connection[Any], queue: Told, star
 def test_a_job_that_comes_again_is_told_as_the_ledger_knows_it(
     db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], before: str, status: str
 ) -> None:
-    """Redis forgot it, and the relay has published it once more."""
+    """Redis lost the job and the relay republished it."""
     consumer, ran = mailer(), []
     consumer.job("send")(lambda job, session: ran.append(job.id))
     job = queue.put()
@@ -330,7 +329,7 @@ def test_slow_jobs_are_claimed_one_by_one_and_fast_ones_many_at_once(
 def test_a_job_that_takes_long_holds_no_others_back(
     db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those that were claimed with it go to others as soon as it is done, and what it did is committed then."""
+    """When the slow job finishes, it commits and the jobs claimed with it are released."""
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.3)
     consumer, by = mailer(), dict[uuid.UUID, str]()
 
@@ -353,7 +352,7 @@ def test_a_job_that_takes_long_holds_no_others_back(
 def test_a_job_that_takes_long_and_costs_its_connection_stops_nobody(
     db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its batch has run for too long when it is rolled back, and nothing of it is done: then it is not handed on for that."""
+    """A batch that exceeds its time budget and rolls back without progress is not released for being slow."""
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.1)
     consumer = mailer()
 
@@ -412,7 +411,7 @@ def test_a_cancelled_job_is_not_run_whatever_redis_forgets(
     start: Callable[..., Worker],
     cancelled: Callable[[uuid.UUID], Cancelled],
 ) -> None:
-    """Nor one that is on its way to Redis, or that a worker has claimed already."""
+    """This includes jobs that are not yet published or are already claimed."""
     consumer, ran = mailer(), list[uuid.UUID]()
     consumer.job("send")(lambda job, session: ran.append(job.id))
     job, on_its_way = uuid7(), uuid7()
@@ -480,7 +479,7 @@ def test_a_job_that_runs_cannot_be_cancelled_and_is_done_once(
     monkeypatch: pytest.MonkeyPatch,
     waited: bool,
 ) -> None:
-    """For the first time, or after a failure. Who asks is not kept waiting until it is done."""
+    """On the first attempt or a retry. Cancellation does not wait for the job to finish."""
     monkeypatch.setattr("consumer.operations.jobs._PATIENCE_SECONDS", 0.1)
     consumer, running, end = mailer(), threading.Event(), threading.Event()
     tries: list[int] = []
@@ -516,7 +515,7 @@ def test_cancelling_and_running_at_once_end_in_one_of_both(
     start: Callable[..., Worker],
     database_url: str,
 ) -> None:
-    """Three workers and three who cancel, at the same jobs, of which every other fails at first."""
+    """Three workers race with three cancelling clients. Every second job fails its first attempt."""
     consumer, failed = mailer(), set[uuid.UUID]()
 
     @consumer.job("send")

@@ -1,4 +1,4 @@
-"""What becomes of events whose handler fails, that come early, or that nobody handles: how often, when, and in which order."""
+"""Retry policies, backoff, leases and crash counting."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def start(start: Callable[..., Worker]) -> Callable[..., Worker]:
 
 
 class Broken:
-    """A handler that fails with what it is told, after its effect."""
+    """A handler that writes its effect and then raises the given error."""
 
     def __init__(self, error: BaseException | None = None) -> None:
         self.error = error
@@ -117,7 +117,7 @@ def test_a_handler_that_always_fails_has_so_many_attempts(
 
 
 class Odd(Exception):
-    """Has the names that a group of errors has, and is neither true nor false."""
+    """Has an exception group's attributes and no truth value."""
 
     exceptions = None
 
@@ -140,7 +140,7 @@ def test_an_odd_error_behind_an_odd_error_ends_no_worker(database: Database, eng
 
 
 def test_what_fails_does_not_keep_its_batch_in_memory(database: Database, engine: sqlalchemy.Engine) -> None:
-    """By the frames that its error, and those behind it, came through: until Python looks for garbage, which may take a while."""
+    """Tracebacks of chained errors must not keep the batch alive until the next garbage collection."""
     consumer, transport = wallet(), MemoryTransport()
 
     @consumer.on("bad", retry=Retry(first_seconds=60))
@@ -180,7 +180,7 @@ def test_what_fails_does_not_keep_its_batch_in_memory(database: Database, engine
 def test_an_outage_of_what_handlers_call_does_not_fill_the_log(
     start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Failures are told three times and then once a minute, the dead one by one; a traceback has the first of each."""
+    """Failures are logged three times, then once per minute; every dead letter is logged. The first has a traceback."""
     monkeypatch.setattr(repeats, "SECONDS", 0.0)
 
     def call(event: Envelope, _session: Session) -> None:
@@ -225,7 +225,7 @@ def test_what_fails_is_applied_once_when_it_can_be(database: Database, engine: s
 
 @dataclass(frozen=True)
 class NotOurs(Reject):
-    """As people write their errors; nothing can be set on it."""
+    """An application error whose attributes cannot be set."""
 
     why: str
 
@@ -360,7 +360,7 @@ def test_what_waits_needs_nothing_of_redis(database: Database, start: Callable[.
 
 
 def test_a_lease_that_is_over_changes_nothing(database: Database, engine: sqlalchemy.Engine) -> None:
-    """A process was frozen before its transaction; another one has run the event meanwhile, or is at it."""
+    """A process stalls before its transaction while another runs the event."""
     handler = Broken(ValueError())
     processor, other = (Processor(fails(handler), engine) for _ in range(2))
     processor.process(deliveries(entry("bad")))
@@ -377,7 +377,7 @@ def test_a_lease_that_is_over_changes_nothing(database: Database, engine: sqlalc
 
 @pytest.mark.parametrize("style", ["German", "SQL, DMY", "Postgres"])
 def test_what_waits_comes_in_every_style_of_dates(style: str, database: Database, database_url: str) -> None:
-    """psycopg reads no other than ISO's as text; the process ended."""
+    """psycopg parses text timestamps only in the ISO DateStyle."""
     database.connection.execute(
         sql.SQL("ALTER DATABASE {} SET datestyle = {}").format(
             sql.Identifier(database.connection.info.dbname), sql.Literal(style)
@@ -415,7 +415,7 @@ def test_what_is_given_back_is_as_it_was(database: Database, engine: sqlalchemy.
 def test_a_commit_without_an_answer_while_something_waits(
     database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The connection is lost with the reply to COMMIT: what was done is seen in the ledger, what was not is done."""
+    """The reply to COMMIT is lost. The ledger determines which events still need to run."""
     handler = Broken(ValueError())
     processor = Processor(fails(handler), engine)
     processor.process(deliveries(entry("bad"), entry("bad", subject="B")))
@@ -443,7 +443,7 @@ def test_a_commit_without_an_answer_while_something_waits(
 
 
 def test_o_34_a_type_that_nobody_knows_waits_for_a_deploy(database: Database, start: Callable[..., Worker]) -> None:
-    """The old version of a service meets B; the new one handles it, if it comes in time."""
+    """The old version of a service parks type B; the new one handles it if deployed in time."""
     transport = MemoryTransport()
     unknown = entry("B")
     for fields in (entry(), unknown, entry()):
@@ -487,7 +487,7 @@ def test_a_type_that_nobody_knows_is_said_once(
     processor.process(deliveries(entry("B"), first=5))
     told = [record.getMessage()[:18] for record in caplog.records if getattr(record, "action", "") == "no_handler"]
     assert told == ["no handler for 'B'", "no handler for 'C'"]
-    processor.reporter._unknown_types.update(map(str, range(1000)))  # somebody makes types up
+    processor.reporter._unknown_types.update(map(str, range(1000)))  # a producer sends arbitrary types
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
     assert not caplog.records
@@ -507,7 +507,7 @@ def test_a_type_that_is_ignored_now_waits_no_longer(database: Database, engine: 
 
 
 class Steps:
-    """Notes the versions of each key in the order in which they are applied; fails with those it is told to."""
+    """Records each key's versions in the order applied, and fails for the configured versions."""
 
     def __init__(self) -> None:
         self.bad: set[int | None] = set()
@@ -587,7 +587,7 @@ def test_a_gap_that_does_not_close_ends_in_dead_letters(database: Database, engi
 
 
 def test_a_gap_that_others_leave_does_not_keep_waiting_longer(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Woken in vain, an event waits until its own time is over, not from then on again."""
+    """An event that is woken and parked again keeps its original deadline."""
     processor = Processor(sequence(Steps()), engine, limits=ProcessingLimits(gap_seconds=600))
     assert processor.process(deliveries(step(9))) == [PARKED]
     before = database.one("SELECT give_up_at, next_attempt_at FROM public.message_failures")
@@ -607,7 +607,7 @@ def test_a_person_may_go_past_a_gap(database: Database, engine: sqlalchemy.Engin
 
 
 def test_a_sequence_goes_on_however_long_it_has_stood_still(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Versions that were applied would be missing if they were forgotten; that nothing was applied need not be known."""
+    """Purging an applied version would create a gap. Keys with no applied version can be purged."""
     processor = Processor(sequence(Steps()), engine)
     assert processor.process(deliveries(step(1), step(2), step(7, key="B"))) == [APPLIED, APPLIED, PARKED]
     database.connection.execute("DELETE FROM public.message_failures")  # that of B has gone by
@@ -620,7 +620,7 @@ def test_a_sequence_goes_on_however_long_it_has_stood_still(database: Database, 
 def test_an_old_dead_letter_is_not_applied_over_what_came_after_it(
     database: Database, engine: sqlalchemy.Engine
 ) -> None:
-    """However long both were ago: the version is known for as long as there are letters of the key."""
+    """A key's version is retained while the key has dead letters."""
     handler = Broken(Reject("no"))
     processor = Processor(fails(handler, order=Order.LATEST), engine)
     assert processor.process(deliveries(entry("bad", version=1, subject="A"))) == [DEAD]
@@ -651,7 +651,7 @@ def test_next_needs_a_key_and_a_version(
 
 
 def test_two_processes_of_one_sequence(database: Database, database_url: str, start: Callable[..., Worker]) -> None:
-    """Whoever parks an early version and whoever closes the gap wait for each other: nothing is left parked."""
+    """Parking an early version and closing the gap are serialized, so no event stays parked."""
     transport = MemoryTransport()
     for n in (2, 1, 4, 3, 6, 5, 8, 7, 10, 9):
         for key in "ABC":
@@ -682,7 +682,7 @@ def test_two_processes_of_one_sequence(database: Database, database_url: str, st
 
 
 class Sets:
-    """A handler of many events; notes how it was called, and fails if one of the amounts is bad."""
+    """A batch handler that records its calls and fails if an amount is invalid."""
 
     def __init__(self) -> None:
         self.calls: list[int] = []
@@ -752,7 +752,7 @@ def test_a_batch_of_states_has_the_newest_of_each_key(database: Database, engine
 
 
 def test_a_batch_handler_has_no_sequence() -> None:
-    with pytest.raises(SettingsError, match=r"on_batch cannot have Order.NEXT"):
+    with pytest.raises(SettingsError, match=r"on_batch does not support Order.NEXT"):
         wallet().on_batch("many", order=Order.NEXT)
 
 
@@ -815,7 +815,7 @@ def test_a_flood_of_dead_letters_pauses_the_consumer(
     assert (database.effects, transport.pending("ledger", TOPIC)) == (0, 0)
     (said,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "paused"]
     assert "consumer ledger is paused: 5 dead letters within 600 s" in said
-    while database.dead:  # somebody looks at them
+    while database.dead:  # an operator handles them
         database.connection.execute("DELETE FROM public.dead_letters")
         for _ in range(8):
             worker.run_once()
@@ -884,7 +884,7 @@ def test_o_62_also_when_it_dies_while_it_is_tried_again(database: Database, engi
         found = [leased for _ in range(2) for leased in processor.due(0.05, 10)[0]]
         assert [leased.starts for leased in found] == [starts] * 2
         time.sleep(0.06)
-    (one,), (two,) = processor.due(60, 10)[0], processor.due(60, 10)[0]  # each alone
+    (one,), (two,) = processor.due(60, 10)[0], processor.due(60, 10)[0]  # each in isolation
     assert processor.process([one]) + processor.process([two]) == [DEAD, DEAD]
     assert database.dead == ["process_died"] * 2
     assert len(handler.started) == 2
@@ -895,7 +895,7 @@ def test_o_62_who_knows_which_event_it_was_says_so(database: Database, engine: s
     fields = entry()
     assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is RETRY
     assert failing(database) == ("failed", 0, 1, 1)
-    assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is DUPLICATE  # said twice
+    assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is DUPLICATE  # reported twice
     for starts in (2, 3):
         database.let_go()
         ((leased,), _) = processor.due(60, 10)
@@ -974,7 +974,7 @@ def test_requeued_copies_without_an_event_id_are_applied_once(database: Database
 def test_what_was_started_and_not_heard_of_has_its_turn(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A killed process had leased it; there is always something else that is due."""
+    """A killed process held the lease, and other retries are always due."""
     monkeypatch.setattr("consumer.worker._SUSPECTS_SECONDS", 0.0)
     transport = MemoryTransport()
     broken = Broken(ValueError())

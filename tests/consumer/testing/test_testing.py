@@ -1,5 +1,4 @@
-"""`consumer.testing`: what it does with deliveries, sessions and failures. That it decides as the worker does, on PostgreSQL, is
-in `tests/consumer/testing/test_rehearsal.py`."""
+"""Deliveries, sessions and failures in `consumer.testing`. test_rehearsal.py compares it with the worker."""
 
 from __future__ import annotations
 
@@ -191,7 +190,7 @@ def test_what_is_rejected_is_dead_at_once_and_what_is_nobodys_fault_waits(wallet
 
 def test_an_order_wants_keys_and_versions(wallet: Consumer) -> None:
     wallet.on("moved", order=Order.LATEST)(lambda event, session: None)
-    with pytest.raises(AssertionError, match="was put aside: no_version"):
+    with pytest.raises(AssertionError, match="was dead-lettered: no_version"):
         Rehearsal(wallet).deliver(event("moved"))
 
 
@@ -199,7 +198,9 @@ def test_a_payload_that_does_not_fit_says_where(wallet: Consumer) -> None:
     @wallet.on("credited")
     def credit(event: Envelope[int], session: None) -> None: ...
 
-    with pytest.raises(AssertionError, match=r"was put aside: payload \(payload: Expected `int`, got `str`\); deliver"):
+    with pytest.raises(
+        AssertionError, match=r"was dead-lettered: payload \(payload: Expected `int`, got `str`\); deliver"
+    ):
         Rehearsal(wallet).deliver(event(payload="5"))
 
 
@@ -346,7 +347,7 @@ def test_sessions_that_cannot_be_used_are_refused(wallet: Consumer, engine: sa.E
     with pytest.raises(SettingsError, match="not an AsyncSession"):
         Rehearsal(wallet, AsyncSession).deliver(event())
     nowhere = sa.create_engine("sqlite:////nowhere/at/all")
-    with pytest.raises(SettingsError, match="session: it cannot begin a transaction"):
+    with pytest.raises(SettingsError, match="session: cannot begin a transaction"):
         Rehearsal(wallet, lambda: Session(nowhere)).deliver(event())
 
 
@@ -471,7 +472,7 @@ def test_a_time_out_is_a_failure_here_too(wallet: Consumer) -> None:
 
 
 def test_jobs_are_rehearsed_also_those_that_a_handler_records_for_later() -> None:
-    """From the event to the receipt: what one consumer records is what the other is given."""
+    """Events recorded by one consumer are delivered to the next."""
     wallet, mailer = Consumer("wallet", topics=["wallets"]), Consumer("mailer", queues=["mail"])
     sent: list[Any] = []
 

@@ -1,0 +1,139 @@
+"""Validate a handler's signature and read its annotations."""
+
+from __future__ import annotations
+
+import collections.abc
+import dataclasses
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from consumer.handlers.payloads import Payload, is_pydantic_type
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    #: Python 3.14 evaluates annotations on access, and some may name types imported only for type checking.
+    _signature = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    _signature = inspect.signature
+
+_LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
+
+
+def is_asynchronous(function: object, raw: bool) -> bool:
+    """Return whether calling the function creates a coroutine.
+
+    Raises:
+        SettingsError: It is a generator, or it is async with `raw` or without greenlet.
+    """
+    called = getattr(function, "__call__", None)  # noqa: B004 - the method itself may be async
+    if any(
+        kind(each) for kind in (inspect.isgeneratorfunction, inspect.isasyncgenfunction) for each in (function, called)
+    ):
+        raise SettingsError("is a generator: its body would never run")
+    if not any(map(inspect.iscoroutinefunction, (function, called))):
+        return False
+    if raw:
+        raise SettingsError("is async and cannot use raw=True: the transaction's psycopg connection is blocking")
+    if find_spec("greenlet") is None:
+        raise SettingsError("is async and requires greenlet (pip install greenlet)")
+    return True
+
+
+def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
+    """Return the payload type from a handler's annotation, or None if it specifies none.
+
+    Raises:
+        SettingsError: The handler does not take two arguments, or its annotation is unresolvable or invalid.
+    """
+    if not callable(function):
+        raise SettingsError("cannot be called")
+    try:
+        signature = _signature(function)
+    except (TypeError, ValueError):  # some builtins have no signature
+        return None
+    expected = "(events, session)" if batch else "(event, session)"
+    try:
+        signature.bind(None, None)
+    except TypeError as error:
+        raise SettingsError(f"must take two positional arguments, {expected}: {error}") from None
+    first = next(iter(signature.parameters.values()))
+    if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
+        return None
+    annotation = _resolve_annotation(function, first)
+    events = annotation
+    if typing.get_origin(annotation) in _LISTS:
+        if not batch:
+            raise SettingsError(
+                f"receives one event, but {first.name} is annotated with {_format_annotation(annotation)}: use on_batch"
+            )
+        (events,) = typing.get_args(annotation)
+    elif batch and (events is Envelope or typing.get_origin(events) is Envelope):
+        raise SettingsError(
+            f"receives a list of events: annotate {first.name} with list[{_format_annotation(annotation)}]"
+        )
+    if isinstance(events, type) and events is not Envelope and _is_payload(events):
+        raise SettingsError(f"receives envelopes: annotate {first.name} with Envelope[{_format_annotation(events)}]")
+    if typing.get_origin(events) is not Envelope:
+        return None
+    (kind,) = typing.get_args(events)
+    if kind in (Any, object) or isinstance(kind, typing.TypeVar):
+        return None
+    try:
+        return Payload(kind)
+    except Exception as error:
+        raise SettingsError(f"{_format_annotation(kind)} cannot be the type of a payload: {error}") from error
+
+
+def session_annotation(function: Callable[..., object]) -> Any:
+    """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
+    try:
+        return _resolve_annotation(function, list(_signature(function).parameters.values())[1])
+    except (TypeError, ValueError, IndexError, SettingsError):
+        return None
+
+
+def _is_payload(kind: type) -> bool:
+    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or is_pydantic_type(kind)
+
+
+def _resolve_annotation(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
+    """Resolve only this parameter's annotation: others may name types imported only for type checking."""
+    holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+    try:
+        return typing.get_type_hints(holder, _globals(function), include_extras=True)[parameter.name]
+    except Exception as error:
+        raise SettingsError(
+            f"the annotation of {parameter.name}, {_format_annotation(parameter.annotation)}, cannot be resolved "
+            f"where the function is defined ({type(error).__name__}: {error}); import its types at run time"
+        ) from error
+
+
+def _globals(function: Any) -> dict[str, Any]:
+    """Return a function's globals, unwrapping partials, methods, callable objects and decorators."""
+    while not (inspect.isfunction(function) and not hasattr(function, "__wrapped__")):
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif inspect.ismethod(function):
+            function = function.__func__
+        elif not inspect.isfunction(method := type(function).__call__):
+            return {}
+        else:
+            function = method
+    return function.__globals__
+
+
+def _format_annotation(annotation: Any) -> str:
+    return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)

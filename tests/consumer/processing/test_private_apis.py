@@ -1,0 +1,46 @@
+"""Undocumented library attributes that processing depends on. Each test names the module to update if it fails."""
+
+import json
+import logging
+
+import psycopg
+import sqlalchemy
+from django.db.backends.base.base import BaseDatabaseWrapper
+from sqlalchemy.orm import Session
+
+
+def test_psycopg_lock_used_by_guard(database_url: str) -> None:
+    with psycopg.connect(database_url) as connection:
+        assert [connection.lock.locked() for _ in connection.cursor().stream("SELECT 1")] == [True]
+        assert not connection.lock.locked()
+
+
+def test_logging_internals_used_by_timeouts() -> None:
+    handler = logging.Handler()
+    assert handler in [reference() for reference in vars(logging)["_handlerList"]]
+    for lock in (vars(logging)["_lock"], vars(handler)["lock"]):
+        with lock:
+            assert lock._is_owned()
+        assert not lock._is_owned()
+
+
+def test_sqlalchemy_json_serializer_used_by_engine_settings() -> None:
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", json_serializer=json.dumps)
+    assert vars(engine.dialect)["_json_serializer"] is json.dumps
+
+
+def test_sqlalchemy_dispatch_used_by_sessions() -> None:
+    session = Session()
+    calls: list[Session] = []
+    assert not session.dispatch.after_commit
+    sqlalchemy.event.listen(session, "after_commit", lambda committed: calls.append(committed))
+    assert session.dispatch.after_commit
+    session.dispatch.after_commit(session)
+    assert calls == [session]
+
+
+def test_django_run_on_commit_used_by_django_orm() -> None:
+    wrapper = BaseDatabaseWrapper({})
+    wrapper.in_atomic_block = True
+    wrapper.on_commit(print)
+    assert [entry[1] for entry in wrapper.run_on_commit] == [print]
