@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from consumer.ledger import Ledger
+from consumer.ledger.session import set_local
 from consumer.processing.django_orm import AliasConfig, DjangoScope, current_scope
 from outbox.errors import HandlerMisuse
 
@@ -47,7 +47,7 @@ def orm_on(connection: psycopg.Connection[Any], using: str = "default") -> Itera
     finally:
         info = connection.info
         if zone and info.transaction_status == TransactionStatus.INTRANS and info.parameter_status("TimeZone") != zone:
-            Ledger.set_local(connection, TimeZone=zone)
+            set_local(connection, TimeZone=zone)
     for callback in scope.callbacks:
         if outer:
             outer.callbacks.append(callback)

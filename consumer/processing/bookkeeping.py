@@ -59,7 +59,7 @@ class Bookkeeper:
         """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
 
         Args:
-            claim: The result of `Ledger.claim_one`, if it was sent with BEGIN.
+            claim: The result of `Ledger.processed.claim_one`, if it was sent with BEGIN.
         """
         if claim is ClaimResult.DUPLICATE:
             return {unit[0]: DUPLICATE}
@@ -83,7 +83,7 @@ class Bookkeeper:
         leased = [row for item in unit if (row := item.leased_retry)]
         if not leased:
             return unit
-        ours = self._ledger.take(raw, leased, self.lock_wait.seconds)
+        ours = self._ledger.retries.lock(raw, leased, self.lock_wait.seconds)
         return [item for item in unit if item.leased_retry is None or item.leased_retry.id in ours]
 
     def _claim(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
@@ -96,7 +96,7 @@ class Bookkeeper:
                 claimed.append(item)
             else:
                 (leased if item.leased_retry else new).setdefault(item.event.id, item)
-        for candidates, claim in ((new, self._ledger.claim), (leased, self._ledger.retake)):
+        for candidates, claim in ((new, self._ledger.processed.claim), (leased, self._ledger.processed.claim_waiting)):
             if candidates:
                 inserted = claim(raw, candidates, self.lock_wait.seconds)
                 claimed += [item for event_id, item in candidates.items() if event_id in inserted]
@@ -116,7 +116,7 @@ class Bookkeeper:
     def _advance_versions(self, raw: Connection, items: Sequence[Item]) -> dict[Item, Outcome]:
         """Admit at most the newest item of each entity."""
         entities = {item: entity for item in items if (entity := item.entity)}
-        stored = self._ledger.lock_versions(raw, entities.values(), self.lock_wait.seconds)
+        stored = self._ledger.versions.lock(raw, entities.values(), self.lock_wait.seconds)
         reached: dict[Entity, int] = {}
         outcomes = {}
         for item in sorted(items, key=lambda item: -item.version):
@@ -130,13 +130,13 @@ class Bookkeeper:
             else:
                 outcomes[item], reached[entity] = APPLIED, item.version
         if reached:
-            self._ledger.raise_versions(raw, reached)
+            self._ledger.versions.advance(raw, reached)
             self._wake_successors(raw, reached)
         return outcomes
 
     def _wake_successors(self, raw: Connection, reached: Mapping[Entity, int]) -> None:
         if sequences := {entity: version for entity, version in reached.items() if entity.is_sequence}:
-            self._ledger.wake(raw, sequences, _WAKE_LIMIT)
+            self._ledger.retries.wake_successors(raw, sequences, _WAKE_LIMIT)
 
     def _store(self, raw: Connection, outcomes: Mapping[Item, Outcome]) -> None:
         def having(*wanted: Outcome) -> list[Item]:
@@ -145,8 +145,10 @@ class Bookkeeper:
         dead, waiting = having(DEAD), having(RETRY, PARKED)
         for name, items in (("stale", having(STALE)), ("dead", dead), ("waiting", waiting)):
             if ids := [item.event.id for item in items if item.event]:
-                self._ledger.mark(raw, ids, name)
-        self._ledger.wait(raw, [item.next_retry for item in waiting if item.next_retry])
-        self._ledger.bury(raw, [item.dead_letter for item in dead if item.dead_letter], self.lock_wait.seconds)
+                self._ledger.processed.mark(raw, ids, name)
+        self._ledger.retries.schedule(raw, [item.next_retry for item in waiting if item.next_retry])
+        self._ledger.dead_letters.insert(
+            raw, [item.dead_letter for item in dead if item.dead_letter], self.lock_wait.seconds
+        )
         if finished := [item.leased_retry for item in outcomes if item.leased_retry and item not in waiting]:
-            self._ledger.done_waiting(raw, finished)
+            self._ledger.retries.delete(raw, finished)

@@ -18,7 +18,8 @@ from typing import Any, NoReturn
 import psycopg
 from psycopg.adapt import AdaptersMap
 
-from consumer.ledger import Connection, Ledger
+from consumer.ledger import Connection
+from consumer.ledger.session import identify, set_local
 from consumer.processing.errors import brief
 from consumer.processing.guard import guarded_cursor
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
@@ -64,7 +65,7 @@ class AliasFinder:
         from django.core.exceptions import ImproperlyConfigured
         from django.db import Error, connections
 
-        our_identity, our_path = Ledger.identify(raw)
+        our_identity, our_path = identify(raw)
         aliases: dict[str, AliasConfig | None] = {}
         for alias in connections:
             try:
@@ -75,7 +76,7 @@ class AliasFinder:
                 continue
             try:
                 probe.ensure_connection()
-                identity, search_path = Ledger.identify(probe.connection)
+                identity, search_path = identify(probe.connection)
                 adapters = AdaptersMap(probe.connection.adapters)  # includes hstore and PostGIS types
             except (Error, ImproperlyConfigured, psycopg.Error) as error:
                 _log.warning(
@@ -88,7 +89,7 @@ class AliasFinder:
                 probe.close()
             if identity == our_identity:
                 aliases[alias] = AliasConfig(adapters, search_path)
-        if Ledger.identify(raw)[0] != our_identity:
+        if identify(raw)[0] != our_identity:
             raise psycopg.OperationalError("the server changed while Django's databases were being identified")
         _log.info(
             "Django databases that join handlers' transactions: %s",
@@ -192,9 +193,9 @@ class _SharedConnection:
         if scope.raw.info.transaction_status == psycopg.pq.TransactionStatus.INERROR:
             return self._adapters_map  # the cursor is for ROLLBACK TO SAVEPOINT
         if self._time_zone and scope.raw.info.parameter_status("TimeZone") != self._time_zone:
-            Ledger.set_local(scope.raw, TimeZone=self._time_zone)
+            set_local(scope.raw, TimeZone=self._time_zone)
         if self._search_path is not None and scope.search_path != self._search_path:
-            Ledger.set_local(scope.raw, search_path=self._search_path)
+            set_local(scope.raw, search_path=self._search_path)
             scope.search_path = self._search_path
         return self._adapters_map
 

@@ -13,7 +13,8 @@ from psycopg import sql
 from psycopg.abc import AdaptContext
 from psycopg.pq import TransactionStatus
 
-from consumer.ledger import Connection, Ledger
+from consumer.ledger import Connection
+from consumer.ledger.session import transaction_tag
 from consumer.processing.pipeline import Statement, bind
 from outbox.errors import HandlerMisuse
 
@@ -51,7 +52,7 @@ class Guard:
 
     def __init__(self, raw: Connection) -> None:
         self._raw = raw
-        self._tag = Ledger.tag(raw)
+        self._tag = transaction_tag(raw)
         self._factories = raw.row_factory, raw.cursor_factory
         self._deferred_query: tuple[Any, Any] = None, None
         self._rolled_back = self.deferring = self.used = self.escaped = False
@@ -81,7 +82,7 @@ class Guard:
     def _detect_escape(self) -> None:
         raw, status = self._raw, self._raw.pgconn.transaction_status
         if not (raw.closed or self._rolled_back or status == TransactionStatus.INERROR):
-            self.escaped = status == TransactionStatus.IDLE or Ledger.tag(raw) != self._tag
+            self.escaped = status == TransactionStatus.IDLE or transaction_tag(raw) != self._tag
 
     def _rollback(self) -> None:
         self._rolled_back = True

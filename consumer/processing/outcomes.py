@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from consumer.handlers import Consumer, Order, Registered, Retry
-from consumer.ledger import LARGEST_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
+from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
 from consumer.processing.errors import brief, class_name, location, storable
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
@@ -210,7 +210,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     tries = (row.tries if row else 0) + 1
     starts = (row.starts if row else item.delivery.count) if failure.cause in CRASH_REASONS else 0
     text, kind = _error_text(failure.error, item.handler), class_name(failure.error)
-    if size(item.delivery) > LARGEST_BYTES:
+    if size(item.delivery) > MAX_EVENT_BYTES:
         reason = "too_large"
     elif counted and isinstance(failure.error, (Reject, *retry.reject_on)):
         reason = "rejected"

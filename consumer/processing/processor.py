@@ -124,29 +124,31 @@ class Processor:
         self._transactions.abort()
 
     def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[LeasedRetry], float | None]:
-        """Lease events that are due for a retry; see `Ledger.lease`."""
+        """Lease events that are due for a retry; see `Ledger.retries.lease`."""
         with self._autocommit() as raw:
-            return self._ledger.lease(raw, seconds, limit, suspects)
+            return self._ledger.retries.lease(raw, seconds, limit, suspects)
 
     def leased(self, token: uuid.UUID) -> list[LeasedRetry]:
         """Return the unfinished events of a lease."""
         with self._autocommit() as raw:
-            return self._ledger.leased_by(raw, token)
+            return self._ledger.retries.leased_by(raw, token)
 
     def release(self, waiting: Sequence[LeasedRetry]) -> None:
         """Release leased events that were not started."""
         with self._autocommit() as raw:
-            self._ledger.release(raw, waiting)
+            self._ledger.retries.release(raw, waiting)
 
     def wake(self) -> None:
         """Make parked events due if their type now has a handler."""
         with self._autocommit() as raw:
-            self._ledger.wake_types(raw, self._consumer.types, _WAKE_LIMIT)
+            self._ledger.retries.wake_types(raw, self._consumer.types, _WAKE_LIMIT)
 
     def count_failures(self, seconds: float, max_dead: int, max_retries: int) -> tuple[int, int]:
         """Count the dead letters of the last `seconds` and the scheduled retries, each up to its limit."""
         with self._autocommit() as raw:
-            return self._ledger.lately_dead(raw, seconds, max_dead), self._ledger.number_waiting(raw, max_retries)
+            return self._ledger.dead_letters.count_recent(raw, seconds, max_dead), self._ledger.retries.count(
+                raw, max_retries
+            )
 
     def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)

@@ -21,6 +21,7 @@ from psycopg.pq.abc import PGcancelConn, PGresult
 
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
+from consumer.ledger.session import is_changed, set_local
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.django_orm import Aliases, AliasFinder
 from consumer.processing.engine_settings import EngineSettings, read_engine_settings
@@ -100,7 +101,7 @@ class Transactions:
         assert connection is not None
         connection.info[_USED] = True
         if self._settings and self._settings.local:
-            self._ledger.set_local(self.raw, **self._settings.local)
+            set_local(self.raw, **self._settings.local)
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
 
@@ -154,7 +155,7 @@ class Transactions:
         """
         self.rollback()
         self.is_reused = _USED in self._connect().info
-        check = self._encode(*self._ledger.barrier(ids, self._lock_wait.seconds))
+        check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
         results, error = self._pipeline.execute([Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED"), check, _COMMIT])
         if error:
             raise error
@@ -166,7 +167,7 @@ class Transactions:
     def has_session_settings(self) -> bool:
         """Whether a handler has changed the connection's role or settings beyond its own transaction."""
         try:
-            return self._ledger.session_is_changed(self.raw)
+            return is_changed(self.raw)
         except psycopg.Error:
             return True
         finally:
@@ -176,7 +177,7 @@ class Transactions:
         """Raise DatabaseUnavailable unless the ledger accepts writes."""
         self._connect()
         try:
-            self._ledger.claim(self.raw, ())
+            self._ledger.processed.claim(self.raw, ())
         except psycopg.Error as error:
             self.disconnect()
             raise unavailable(error) from error
@@ -248,7 +249,7 @@ class Transactions:
         item = unit[0]
         if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
             return []
-        claim = self._ledger.claim_one(item.event.id, item.entity, item.version, self._lock_wait.seconds)
+        claim = self._ledger.processed.claim_one(item.event.id, item.entity, item.version, self._lock_wait.seconds)
         try:
             return [self._begin, self._encode(*claim)]
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction

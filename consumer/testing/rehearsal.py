@@ -68,15 +68,15 @@ class Rehearsal:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             dice.shuffle(left)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
-        self._run_waiting(self._ledger.wake_types(self._consumer), tried := Counter[int]())
+        self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
         while left:
             size = dice.randint(1, len(left)) if shuffled else len(left)
             self._process(left[:size])
             left = left[size:]
             self._run_waiting([], tried)
-        for number, wait in self._ledger.waits.items():
+        for number, wait in self._ledger.retries.scheduled.items():
             assert wait.event is not None
-            result.waiting.append(Unfinished(wait.event, self._ledger.waiting[number].reason, wait.error))
+            result.waiting.append(Unfinished(wait.event, self._ledger.retries.rows[number].reason, wait.error))
         if strict:
             raise_failures(result)
         return result
@@ -89,14 +89,14 @@ class Rehearsal:
         """Retry runnable events until they finish, are parked or exhaust their attempts."""
         due = set(woken)
         while True:
-            due |= self._ledger.woken
-            self._ledger.woken.clear()
-            for row in self._ledger.waiting.values():
-                event = self._ledger.waits[row.id].event
+            due |= self._ledger.retries.woken
+            self._ledger.retries.woken.clear()
+            for row in self._ledger.retries.rows.values():
+                event = self._ledger.retries.scheduled[row.id].event
                 handler = event and self._consumer.handler(event.type)
                 if row.reason == "failed" and handler and tried[row.id] < handler.retry.attempts:
                     due.add(row.id)
-            rows = [row for row in self._ledger.waiting.values() if row.id in due]
+            rows = [row for row in self._ledger.retries.rows.values() if row.id in due]
             if not rows:
                 return
             tried.update(row.id for row in rows)

@@ -52,9 +52,7 @@ class SessionTransactions:
         given = self._factory()
         given = given() if isinstance(given, scoped_session) else given
         if type(given).__name__.startswith("Async"):
-            raise SettingsError(
-                "session: must create a Session, not an AsyncSession; it is wrapped for async handlers"
-            )
+            raise SettingsError("session: must create a Session, not an AsyncSession; it is wrapped for async handlers")
         self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
         self._session: Session = Session(_placeholder_engine()) if self._is_stand_in else given
         self._has_own_work = self._session.in_transaction()
@@ -88,7 +86,7 @@ class SessionTransactions:
 
     def rollback(self) -> None:
         if self._snapshot is not None:
-            vars(self._ledger).update(self._snapshot)
+            self._ledger.restore(self._snapshot)
             self._snapshot = None
             try:
                 if not self._savepoint.is_active:
@@ -102,7 +100,7 @@ class SessionTransactions:
         return nullcontext()
 
     def barrier(self, _ids: object) -> Mapping[uuid.UUID, str]:
-        return self._ledger.outcomes
+        return self._ledger.processed.outcomes
 
     def _end(self, *, commit: bool) -> None:
         self._instrumentation.close()

@@ -97,7 +97,7 @@ async def test_a_key_is_new_until_a_transaction_with_it_commits(doing: Doing, ur
 
 
 @on_every_kind
-async def test_a_savepoint_that_is_rolled_back_forgets_its_key(doing: Doing, url: str) -> None:
+async def test_savepoint_rollback_releases_the_key(doing: Doing, url: str) -> None:
     with pytest.raises(ZeroDivisionError):
         async with doing.savepoint():
             assert await first(doing)
@@ -134,7 +134,7 @@ BAD_SCOPES: list[tuple[Any, str]] = [
 
 
 @on_every_kind
-async def test_o_66_o_67_o_68_o_71_o_72_what_is_no_key_is_refused_before_any_sql(doing: Doing, url: str) -> None:
+async def test_o_66_o_67_o_68_o_71_o_72_invalid_key_is_rejected_before_any_sql(doing: Doing, url: str) -> None:
     """The caller must format numbers, times and IDs as strings. The business row still commits."""
     assert await first(doing, "business")
     for key, message in BAD_KEYS:
@@ -153,7 +153,8 @@ async def test_o_66_o_67_o_68_o_71_o_72_what_is_no_key_is_refused_before_any_sql
 
 
 TEXTS = [
-    "0", "0.0", "0.10", "0.1", "1E+3", "1000", "9007199254740993", "9007199254740992", "null", "None", "false", "[]", "{}",
+    "0", "0.0", "0.10", "0.1", "1E+3", "1000", "9007199254740993", "9007199254740992", "null", "None", "false",
+    "[]", "{}",
     "NaN", "é", "e\u0301", "😀", "𠀋", "שלום", "مرحبا", " ", "  ", "a", "A", "%s", "'; --", "2026-07-01T00:00:00+00:00",
     "2026-07-01T00:00:00+05:30", "x" * 1000,
 ]  # fmt: skip
@@ -191,7 +192,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "die"])
-def test_the_second_waits_for_the_end_of_the_first(url: str, pool: ThreadPoolExecutor, end: str) -> None:
+def test_second_transaction_waits_for_the_first(url: str, pool: ThreadPoolExecutor, end: str) -> None:
     def second() -> bool:
         with psycopg.connect(url) as connection:
             return first_time(connection, SCOPE, "evt_1")
@@ -211,7 +212,7 @@ def test_the_second_waits_for_the_end_of_the_first(url: str, pool: ThreadPoolExe
     assert len(keys(url)) == 1
 
 
-def test_of_many_at_once_one_commits_what_it_does(url: str, pool: ThreadPoolExecutor) -> None:
+def test_one_of_many_concurrent_transactions_applies_the_effect(url: str, pool: ThreadPoolExecutor) -> None:
     """When the transaction that holds the key rolls back or disconnects, the next one takes over."""
     with psycopg.connect(url) as connection:
         connection.execute("DROP TABLE IF EXISTS charges; CREATE TABLE charges (key text)")
@@ -251,7 +252,7 @@ def test_the_wait_is_bounded_by_lock_timeout(url: str, kind: str) -> None:
         assert first_time(handle, SCOPE, "evt_2")
 
 
-def test_at_repeatable_read_the_second_is_refused_and_knows_when_it_tries_again(url: str) -> None:
+def test_repeatable_read_conflict_is_resolved_on_retry(url: str) -> None:
     with psycopg.connect(url) as connection:
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.execute("SELECT 1 FROM processed_messages")  # its snapshot is from now
@@ -265,7 +266,7 @@ def test_at_repeatable_read_the_second_is_refused_and_knows_when_it_tries_again(
 
 @pytest.mark.parametrize("cut", ["before", "after"])
 @pytest.mark.parametrize("kind", ["session", "psycopg"])
-def test_a_commit_without_an_answer_is_asked_about_by_the_key(url: str, kind: str, cut: Any) -> None:
+def test_key_resolves_a_lost_commit_reply(url: str, kind: str, cut: Any) -> None:
     """The commit's result is unknown to the caller; the key resolves it on retry."""
     with Proxy(port_of(url)) as proxy:
         proxy.cut_at(b"COMMIT", lambda number: cut if number == 1 else None)
@@ -287,7 +288,7 @@ def test_a_commit_without_an_answer_is_asked_about_by_the_key(url: str, kind: st
 
 
 @pytest.mark.parametrize("raw", [False, True])
-def test_a_handler_that_fails_gives_its_key_back_to_the_next_one_of_the_batch(url: str, raw: bool) -> None:
+def test_failed_handler_releases_its_key(url: str, raw: bool) -> None:
     """For example, one alert per customer: a failed attempt does not consume the key."""
     consumer, found = Consumer("alerts", topics=["accounts"]), []
 
@@ -326,7 +327,7 @@ def test_autocommit_is_refused(url: str, kind: str) -> None:
     assert keys(url) == []
 
 
-def test_a_transaction_begun_on_an_autocommit_connection_is_one(url: str) -> None:
+def test_explicit_transaction_on_an_autocommit_connection_is_accepted(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
         with pytest.raises(ZeroDivisionError), connection.transaction():
             assert first_time(connection, SCOPE, "evt_1")
@@ -336,7 +337,7 @@ def test_a_transaction_begun_on_an_autocommit_connection_is_one(url: str) -> Non
     assert len(keys(url)) == 1
 
 
-def test_what_the_user_makes_of_rows_does_not_matter(url: str) -> None:
+def test_row_factory_does_not_affect_the_result(url: str) -> None:
     def refuse(_cursor: Any) -> Any:
         raise AssertionError("not our rows")
 
@@ -345,7 +346,7 @@ def test_what_the_user_makes_of_rows_does_not_matter(url: str) -> None:
         assert not first_time(connection, SCOPE, "evt_1")
 
 
-def test_in_a_pipeline_the_answer_is_waited_for(url: str) -> None:
+def test_pipeline_mode_waits_for_the_result(url: str) -> None:
     async def run() -> None:
         async with await psycopg.AsyncConnection.connect(url) as connection, connection.pipeline():
             assert await first_time_async(connection, SCOPE, "evt_2")
@@ -390,7 +391,7 @@ def test_pending_changes_are_left_pending(url: str) -> None:
         assert len(session.new) == 1
 
 
-def test_what_is_no_connection_is_named(url: str) -> None:
+def test_unsupported_connection_type_is_named(url: str) -> None:
     with pytest.raises(TypeError, match=r"first_time takes .*, not str$"):
         first_time("session", SCOPE, "a")  # type: ignore[arg-type]  # what is tested
     with pytest.raises(TypeError, match=r"not AsyncSession; use `await first_time_async\(…\)`"):
@@ -425,7 +426,7 @@ def test_o_77_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., 
 # --- what else there is in the ledger -----------------------------------------------------------------------
 
 
-def test_no_consumer_takes_a_key_for_an_event(url: str) -> None:
+def test_keys_do_not_collide_with_events(url: str) -> None:
     consumer = Consumer(SCOPE, topics=["payments"])
     consumer.on("paid")(lambda event, session: None)
     with psycopg.connect(url) as connection:
@@ -436,10 +437,10 @@ def test_no_consumer_takes_a_key_for_an_event(url: str) -> None:
         report = reconcile(consumer, outbox, ledger, since=now - timedelta(days=1), now=now)
         assert (report.compared, list(report.missing), list(report.extra)) == (0, [], [])
         assert stored_outcomes(Ledger(SCOPE), ledger, [event_id]) == {}
-        assert Ledger(SCOPE).claim(ledger, [event_id]) == {event_id}
+        assert Ledger(SCOPE).processed.claim(ledger, [event_id]) == {event_id}
 
 
-def test_keys_are_forgotten_when_the_consumers_of_the_schema_forget_and_not_without_any(url: str) -> None:
+def test_keys_are_purged_only_by_consumer_retention(url: str) -> None:
     ledger = Ledger("wallet")
     with psycopg.connect(url, autocommit=True) as connection:
         for days in (10, 40):
@@ -450,9 +451,9 @@ def test_keys_are_forgotten_when_the_consumers_of_the_schema_forget_and_not_with
                 "now() - interval '1 hour'",
                 (days,),
             )
-        assert ledger.keeper(connection, 0) is None  # without a consumer, no retention period applies
-        ledger.remember(connection, 30 * DAY, {"payments": (None, DAY)})
-        assert ledger.delete_old(connection, ledger.needed_since(connection, DAY), 100) == 1
+        assert ledger.retention.holder(connection, 0) is None  # without a consumer, no retention period applies
+        ledger.retention.register(connection, 30 * DAY, {"payments": (None, DAY)})
+        assert ledger.cleanup.delete_expired(connection, ledger.retention.needed_since(connection, DAY), 100) == 1
         with connection.transaction():
             assert not first_time(connection, SCOPE, "10 days ago")
             assert first_time(connection, SCOPE, "40 days ago")

@@ -27,7 +27,9 @@ APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 Fields = dict[bytes, bytes]
 TABLES = """
     CREATE TABLE public.effects (consumer text, event_id uuid, amount numeric(20,2));
-    CREATE TABLE public.accounts (id text PRIMARY KEY, balance numeric(20,2) NOT NULL DEFAULT 0, version bigint, name text);
+    CREATE TABLE public.accounts (
+        id text PRIMARY KEY, balance numeric(20,2) NOT NULL DEFAULT 0, version bigint, name text
+    );
     CREATE TABLE public.names (name text PRIMARY KEY)
 """
 
@@ -98,7 +100,7 @@ def stored_outcomes(
     ledger: Ledger, connection: psycopg.Connection[Any], ids: Sequence[uuid.UUID]
 ) -> dict[uuid.UUID, str]:
     """Look up events with the barrier's statement."""
-    statement, values = ledger.barrier(ids, 2.0)
+    statement, values = ledger.processed.barrier(ids, 2.0)
     return {ids[position]: outcome for position, outcome in psycopg.RawCursor(connection).execute(statement, values)}
 
 

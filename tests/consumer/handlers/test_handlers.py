@@ -32,12 +32,12 @@ def wallet() -> Consumer:
 
 
 @pytest.mark.parametrize("name", ["wallet", "a", "9", "team/wallet.v2_x-1", "x" * 100])
-def test_names_that_can_be_used(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert Consumer(name, topics=["payments"]).name == name
 
 
 @pytest.mark.parametrize("name", ["", "x" * 101, "a b", "a:b", "-a", ".a", "wallet\n", "{a}", "té", 'x"; --', None, 7])
-def test_names_that_cannot(name: Any) -> None:
+def test_invalid_names_are_rejected(name: Any) -> None:
     with pytest.raises(SettingsError, match="consumer name"):
         Consumer(name, topics=["payments"])
 
@@ -77,7 +77,7 @@ def test_queues_are_topics_of_their_own() -> None:
         *[({"queues": [name]}, "queues: one must match") for name in ("a:processing", "b{x}", " ", "a\n", "x" * 201)],
     ],
 )
-def test_o_90_queues_that_cannot_be_used(arguments: dict[str, Any], rule: str) -> None:
+def test_o_90_invalid_queues_are_rejected(arguments: dict[str, Any], rule: str) -> None:
     """Nothing in a queue's name can make it a part of another queue's keys."""
     with pytest.raises(SettingsError, match=rule):
         Consumer("mailer", **arguments)
@@ -99,7 +99,7 @@ def test_jobs_have_handlers_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("topic", ["", "a b", "a:0", "{a}", 7, None])
-def test_topics_that_cannot_be_used(topic: Any) -> None:
+def test_invalid_topics_are_rejected(topic: Any) -> None:
     with pytest.raises(SettingsError, match="topics: one must match"):
         Consumer("wallet", topics=["payments", topic])
 
@@ -107,7 +107,7 @@ def test_topics_that_cannot_be_used(topic: Any) -> None:
 # --- on and ignore -------------------------------------------------------------------------------------------------
 
 
-def test_on_registers_and_gives_the_function_back(wallet: Consumer) -> None:
+def test_on_registers_and_returns_the_function(wallet: Consumer) -> None:
     assert wallet.on("paid", order=Order.LATEST, raw=True)(nothing) is nothing
     found = wallet.handler("paid")
     assert found is not None
@@ -155,7 +155,7 @@ def test_ignoring_twice_is_fine(wallet: Consumer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["", "x" * 201, None, b"paid", nothing])
-def test_types_that_cannot_be_used(wallet: Consumer, kind: Any) -> None:
+def test_invalid_types_are_rejected(wallet: Consumer, kind: Any) -> None:
     """`nothing` is what ``@consumer.on`` without parentheses passes."""
     with pytest.raises(SettingsError, match="1 to 200 characters"):
         wallet.on(kind)
@@ -238,18 +238,18 @@ def test_handlers_take_two_positional_arguments(wallet: Consumer, handler: Any) 
         wallet.on_batch("paid")(handler)
 
 
-def test_what_cannot_be_called_is_no_handler(wallet: Consumer) -> None:
+def test_handler_must_be_callable(wallet: Consumer) -> None:
     with pytest.raises(SettingsError, match="the handler of 'paid', 7, cannot be called"):
         wallet.on("paid")(7)  # type: ignore[type-var]
 
 
 @pytest.mark.parametrize("handler", [takes_any, takes_more, functools.partial(takes_three, more=1), max, print])
-def test_handlers_may_take_more_if_they_need_not(wallet: Consumer, handler: Any) -> None:
+def test_handlers_may_have_optional_parameters(wallet: Consumer, handler: Any) -> None:
     assert wallet.on("paid")(handler) is handler
 
 
 @pytest.mark.parametrize("seconds", [0, -1, 86_401, float("nan"), float("inf"), "5"])
-def test_time_outs_that_cannot_be_used(wallet: Consumer, seconds: Any) -> None:
+def test_invalid_timeouts_are_rejected(wallet: Consumer, seconds: Any) -> None:
     for register in (wallet.on, wallet.on_batch):
         with pytest.raises(SettingsError, match=r"timeout_seconds must be more than 0 and at most a day"):
             register("paid", timeout_seconds=seconds)
@@ -268,7 +268,7 @@ def registered(consumer: Consumer, kind: str) -> Registered:
 
 
 @pytest.mark.parametrize("order", ["latest", "LATEST", None, True])
-def test_order_is_an_order(wallet: Consumer, order: Any) -> None:
+def test_invalid_order_is_rejected(wallet: Consumer, order: Any) -> None:
     with pytest.raises(SettingsError, match=r"must be Order.ANY, Order.LATEST or Order.NEXT, is "):
         wallet.on("paid", order=order)
 
@@ -297,20 +297,20 @@ def test_load_finds_a_consumer_from_the_current_directory_on(project: Path) -> N
 
 
 @pytest.mark.parametrize("target", ["", "shop", "shop:", ":wallet", "shop.wallet", ":"])
-def test_load_wants_module_and_name(project: Path, target: str) -> None:
+def test_load_requires_module_and_name(project: Path, target: str) -> None:
     with pytest.raises(SettingsError, match="not of the form module:name"):
         load(target)
 
 
 @pytest.mark.parametrize("target", ["till.py", "./till.py", "till.py:till"])
-def test_load_says_what_a_file_is_called_as_a_module(project: Path, target: str) -> None:
+def test_load_suggests_the_module_name_for_a_path(project: Path, target: str) -> None:
     (project / "till.py").write_text('PRICES = {}\ntill: Consumer = Consumer("shop", topics=["orders"])\n')
     with pytest.raises(SettingsError, match="wanted: till:till$"):
         load(target)
 
 
 @pytest.mark.parametrize("target", ["no_such_shop:w", "no_such_shop.handlers:w", "consumer.no_such:w", "a b:w"])
-def test_load_says_which_module_is_missing(project: Path, target: str) -> None:
+def test_load_names_the_missing_module(project: Path, target: str) -> None:
     with pytest.raises(SettingsError, match="there is no module") as caught:
         load(target)
     assert repr(target.partition(":")[0]) in str(caught.value)
@@ -333,7 +333,7 @@ def test_load_refuses_relative_modules(project: Path, target: str) -> None:
         ("def wallet(): ...", "has no Consumer 'wallet', it is a function"),
     ],
 )
-def test_load_says_what_it_found_instead(project: Path, code: str, says: str) -> None:
+def test_load_reports_an_unexpected_object(project: Path, code: str, says: str) -> None:
     (project / "shop_b.py").write_text(code)
     with pytest.raises(SettingsError, match=says):
         load("shop_b:wallet")

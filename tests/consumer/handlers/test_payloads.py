@@ -165,7 +165,7 @@ def test_without_a_type_the_payload_stays_as_it_is(handler: Any) -> None:
     assert consumer.handler("paid").typed(event) is event  # type: ignore[union-attr]
 
 
-def test_a_batch_without_a_type_too() -> None:
+def test_untyped_batch_payloads_are_unchanged() -> None:
     assert payload_of(many, batch=True) is None
     assert payload_of(plain, batch=True) is None
 
@@ -173,10 +173,17 @@ def test_a_batch_without_a_type_too() -> None:
 @pytest.mark.parametrize(
     "handler",
     [
-        payment, only_checked, asynchronous, Service().method, Service(), decorated(payment), functools.partial(payment),
-        functools.partial(later, 1), functools.partial(decorated(later), 1),
+        payment,
+        only_checked,
+        asynchronous,
+        Service().method,
+        Service(),
+        decorated(payment),
+        functools.partial(payment),
+        functools.partial(later, 1),
+        functools.partial(decorated(later), 1),
     ],
-)  # fmt: skip
+)
 def test_the_first_parameters_annotation_is_the_type(handler: Any) -> None:
     found = payload_of(handler, batch=False)
     assert found is not None
@@ -184,7 +191,7 @@ def test_the_first_parameters_annotation_is_the_type(handler: Any) -> None:
 
 
 @pytest.mark.parametrize("handler", [payments, sequence, iterable])
-def test_of_a_batch_it_is_that_of_its_items(handler: Any) -> None:
+def test_batch_payload_type_comes_from_the_item_annotation(handler: Any) -> None:
     found = payload_of(handler, batch=True)
     assert found is not None
     assert found.kind is Payment
@@ -223,7 +230,7 @@ def misled_too(event: Model, session: Any) -> None: ...
         (enveloped, True, r"receives a list of events: annotate event with list"),
     ],
 )
-def test_annotations_that_cannot_be_used(handler: Any, batch: bool, says: str) -> None:
+def test_invalid_annotations_are_rejected(handler: Any, batch: bool, says: str) -> None:
     consumer = Consumer("wallet", topics=["payments"])
     register = consumer.on_batch if batch else consumer.on
     with pytest.raises(SettingsError, match=f"consumer wallet: the handler of 'paid', {handler.__name__}, .*{says}"):
@@ -234,7 +241,7 @@ def test_annotations_that_cannot_be_used(handler: Any, batch: bool, says: str) -
 # --- what payloads become ------------------------------------------------------------------------------------------
 
 
-def test_all_that_an_envelope_has_stays_but_the_payload() -> None:
+def test_decoding_changes_only_the_payload() -> None:
     event = received({"amount": "1"})
     found = Payload(Payment).typed(event)
     assert found.payload == Payment(Decimal(1))
@@ -242,7 +249,7 @@ def test_all_that_an_envelope_has_stays_but_the_payload() -> None:
 
 
 @pytest.mark.parametrize("kind", [Payment, Model])
-def test_what_a_producer_records_comes_back_equal(kind: Any) -> None:
+def test_recorded_payload_round_trips(kind: Any) -> None:
     recorded = kind(
         amount=Decimal("0.10"), at=datetime(2026, 1, 2, 3, 4, 5, 678901, tzinfo=UTC), currency=Currency.USD,
         lines=[Line(Decimal("1234567890.123456789"), 3)],
@@ -266,7 +273,7 @@ def test_o_68_numbers_are_exact_and_money_adds_up() -> None:
 
 
 @pytest.mark.parametrize("text", ["NaN", "Infinity", "-Infinity", "sNaN"])
-def test_o_67_what_is_no_number_is_no_amount(text: str) -> None:
+def test_o_67_non_numbers_are_rejected_as_amounts(text: str) -> None:
     assert refusal(Payment, received({"amount": text})).startswith("payload.amount: Expected a finite decimal")
     assert refusal(Deposit, received({"type": "deposit", "amount": text})).startswith("payload.amount: ")
     assert refusal(dict[str, Decimal], received({"a": text})) == "payload[...]: Expected a finite decimal"
@@ -289,7 +296,7 @@ def test_o_71_naive_datetimes_are_refused_and_others_are_the_instant() -> None:
 
 
 @pytest.mark.parametrize("value", [None, {}, [], "", 0, False])
-def test_o_72_null_and_empty_payloads_are_what_they_are(value: Any) -> None:
+def test_o_72_null_and_empty_payloads_are_preserved(value: Any) -> None:
     assert typed(type(value) if value is not None else None, received(value)) == value
     assert refusal(Payment, received(value)).startswith("payload: ")
     assert refusal(Model, received(value)).startswith("payload")
@@ -302,7 +309,7 @@ def test_o_66_texts_are_equal(text: str) -> None:
     assert typed(dict[str, str], received({text: text})) == {text: text}
 
 
-def test_o_66_a_lone_surrogate_of_a_strangers_is_no_text() -> None:
+def test_o_66_lone_surrogate_is_rejected() -> None:
     assert "cannot be read" in refusal(str, foreign(b'"\\ud800"'))
     assert refusal(Model, foreign(b'{"amount": "\\ud800"}')) == "payload: json_invalid"
 
@@ -326,12 +333,12 @@ def test_pydantics_dataclasses_are_checked_by_pydantic() -> None:
     assert refusal(Checked, received({"amount": 0})) == "payload.amount: greater_than"
 
 
-def test_nothing_is_taken_for_a_number_because_it_looks_like_one() -> None:
+def test_numbers_are_not_coerced() -> None:
     for value in ("5", 5.0, True, None, [5]):
         assert refusal(Line, received({"price": "1", "count": value})).startswith("payload.count: Expected `int`, got")
 
 
-# --- what is said --------------------------------------------------------------------------------------------------
+# --- what is message --------------------------------------------------------------------------------------------------
 
 
 class Guarded(msgspec.Struct):
@@ -361,8 +368,16 @@ class Holder(msgspec.Struct, forbid_unknown_fields=True):
         (Payment, {"amount": "1", "currency": "secret"}, "payload.currency: Invalid enum value"),
         (Payment, {"amount": "1", "id": "secret"}, "payload.id: Invalid UUID"),
         (Payment, {"amount": "1", "at": "secret"}, "payload.at: Invalid RFC3339 encoded datetime"),
-        (Payment, {"amount": "1", "lines": [{"price": "1"}, {"price": None}]}, "payload.lines[1].price: Expected `decimal`, got `null`"),
-        (Payment, {"amount": "1", "notes": {"secret": {"price": "x"}}}, "payload.notes[...].price: Invalid decimal string"),
+        (
+            Payment,
+            {"amount": "1", "lines": [{"price": "1"}, {"price": None}]},
+            "payload.lines[1].price: Expected `decimal`, got `null`",
+        ),
+        (
+            Payment,
+            {"amount": "1", "notes": {"secret": {"price": "x"}}},
+            "payload.notes[...].price: Invalid decimal string",
+        ),
         (Holder, {"guarded": {"amount": 1}}, "payload.guarded: failed validation: ValueError"),
         (Holder, {"guarded": {"amount": 2}}, "payload: failed validation: KeyError"),
         (Holder, {"by_id": {"secret": 1}}, "payload.by_id.<key>: Invalid UUID"),
@@ -376,15 +391,15 @@ class Holder(msgspec.Struct, forbid_unknown_fields=True):
         (Model, {"amount": "x", "currency": "secret", "at": "secret"}, "payload.amount: decimal_parsing, and 2 more"),
         (Model, {"amount": "1", "lines": [{"price": "secret"}]}, "payload.lines[0].price: decimal_parsing"),
     ],
-)  # fmt: skip
+)
 def test_the_path_and_the_rule_are_named_never_the_value(kind: Any, payload: Any, says: str) -> None:
-    said = refusal(kind, received(payload))
-    assert said == says
-    assert "secret" not in said
-    assert "4711" not in said
+    message = refusal(kind, received(payload))
+    assert message == says
+    assert "secret" not in message
+    assert "4711" not in message
 
 
-def test_nesting_without_end_is_no_payload() -> None:
+def test_excessive_nesting_is_rejected() -> None:
     deep = foreign("[" * 100_000 + "]" * 100_000)
     assert refusal(list[Any], deep).startswith("payload: cannot be read")
     assert refusal(list[Model], deep).startswith("payload")

@@ -138,7 +138,7 @@ Before = Callable[..., list[Any]]
 
 @pytest.fixture
 def before(monkeypatch: pytest.MonkeyPatch) -> Before:
-    """Run an action before the nth call of a `Transactions` method. Returns a list that gains the connection of each call."""
+    """Run an action before the nth call of a `Transactions` method. Return a list of each call's connection."""
 
     def patch(method: str, action: Callable[[], object] = lambda: None, nth: int = 1) -> list[Any]:
         original, connections = getattr(Transactions, method), []
@@ -342,6 +342,7 @@ def test_an_after_commit_hook_runs_after_a_durable_commit(system: System) -> Non
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 def test_the_barrier_waits_for_a_synchronous_standby(
     system: System, own_postgres: Callable[..., PostgresServer]
 ) -> None:

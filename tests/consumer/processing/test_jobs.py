@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Reject, Retry
-from consumer.ledger import Ledger, Operations
+from consumer.ledger import Operations
 from consumer.operations.jobs import Cancelled, cancel
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
@@ -32,7 +32,7 @@ QUEUE = "queue/mail"
 SOON = Retry(attempts=1000, first_seconds=0.02, longest_seconds=0.02)
 
 
-class Told(MemoryTransport):
+class RecordingQueue(MemoryTransport):
     """Records job statuses. Status updates and releases can be made to fail."""
 
     def __init__(self) -> None:
@@ -77,8 +77,8 @@ class Told(MemoryTransport):
 
 
 @pytest.fixture
-def queue() -> Told:
-    return Told()
+def queue() -> RecordingQueue:
+    return RecordingQueue()
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def db(database_url: str) -> Iterator[psycopg.Connection[Any]]:
 
 
 @pytest.fixture
-def start(database_url: str, queue: Told) -> Iterator[Callable[..., Worker]]:
+def start(database_url: str, queue: RecordingQueue) -> Iterator[Callable[..., Worker]]:
     with ExitStack() as stack:
 
         def make(consumer: Consumer, **options: Any) -> Worker:
@@ -139,7 +139,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
     jobs = [Delivery(QUEUE, str(n), {b"id": str(n).encode(), b"type": b"send", b"data": b"0"}) for n in (new, known)]
     processor = Processor(consumer, engine)
     with monkeypatch.context() as patched:
-        patched.setattr(Ledger, "barrier", unavailable)
+        patched.setattr("consumer.ledger.ProcessedMessages.barrier", unavailable)
         with pytest.raises(DatabaseUnavailable):
             processor.run(jobs)
     results = [(item.outcome, item.result.json) for item in processor.run(jobs)]
@@ -147,8 +147,8 @@ def test_job_result_survives_an_outage_at_the_barrier(
     engine.dispose()
 
 
-def test_how_a_job_ended_is_told_its_queue(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+def test_job_status_is_reported_to_the_queue(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     """The status includes the result. A failed job is retried from PostgreSQL and its status is updated afterwards."""
     consumer, broken = mailer(), [True]
@@ -189,7 +189,7 @@ def test_how_a_job_ended_is_told_its_queue(
 
 
 def test_handlers_of_every_kind_have_results(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     consumer = mailer()
 
@@ -207,8 +207,8 @@ def test_handlers_of_every_kind_have_results(
     }  # fmt: skip
 
 
-def test_a_result_is_told_when_redis_is_back_or_is_lost_with_its_worker(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+def test_result_is_reported_after_a_redis_outage_unless_the_worker_dies(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     """The work is done once in either case."""
     consumer, ran = mailer(), []
@@ -232,8 +232,8 @@ def test_a_result_is_told_when_redis_is_back_or_is_lost_with_its_worker(
 
 
 @pytest.mark.parametrize("result", [{1, 2}, float("nan"), {"at": object()}, {"deep": [[[b"x"]]]}])
-def test_a_result_that_is_no_json_fails_nothing(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], result: Any
+def test_unserializable_result_does_not_fail_the_job(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], result: Any
 ) -> None:
     consumer = mailer()
     consumer.job("send")(lambda job, session: result)
@@ -244,7 +244,9 @@ def test_a_result_that_is_no_json_fails_nothing(
     assert str(queue.last(job).error).startswith("the result was not stored: InvalidEvent: result")
 
 
-def test_a_generator_is_no_result(db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]) -> None:
+def test_generator_is_not_a_valid_result(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
+) -> None:
     consumer = mailer(retry=Retry(attempts=1))
     consumer.job("send")(lambda job, session: (n for n in range(3)))
     job = queue.put()
@@ -256,8 +258,8 @@ def test_a_generator_is_no_result(db: psycopg.Connection[Any], queue: Told, star
     ("before", "status"),
     [("applied", "completed"), ("dead", "failed"), ("cancelled", "cancelled"), ("waiting", "waiting")],
 )
-def test_a_job_that_comes_again_is_told_as_the_ledger_knows_it(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], before: str, status: str
+def test_redelivered_job_reports_its_ledger_outcome(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], before: str, status: str
 ) -> None:
     """Redis lost the job and the relay republished it."""
     consumer, ran = mailer(), []
@@ -270,8 +272,8 @@ def test_a_job_that_comes_again_is_told_as_the_ledger_knows_it(
     assert outcome(db, job) == before
 
 
-def test_nobody_is_stopped_by_a_queue_that_cannot_be_told(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+def test_failed_status_update_does_not_block_jobs(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     consumer, broken = mailer(), [True]
 
@@ -287,9 +289,7 @@ def test_nobody_is_stopped_by_a_queue_that_cannot_be_told(
     assert queue.last(job).status == "waiting"
 
 
-def test_a_job_that_is_none_is_put_aside_once_however_often_it_comes(
-    db: psycopg.Connection[Any], database_url: str
-) -> None:
+def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], database_url: str) -> None:
     """Its receipt has another token each time."""
     engine = schemas.engine(database_url, "handlers")
     processor = Processor(mailer(), engine)
@@ -304,8 +304,9 @@ def test_a_job_that_is_none_is_put_aside_once_however_often_it_comes(
 # --- how many at once ----------------------------------------------------------------------------------------------
 
 
-def test_slow_jobs_are_claimed_one_by_one_and_fast_ones_many_at_once(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+@pytest.mark.long
+def test_slow_jobs_are_claimed_singly_and_fast_jobs_in_batches(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     consumer = mailer()
     claimed: list[int] = []
@@ -326,8 +327,8 @@ def test_slow_jobs_are_claimed_one_by_one_and_fast_ones_many_at_once(
     assert max(claimed) >= 16
 
 
-def test_a_job_that_takes_long_holds_no_others_back(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+def test_slow_job_does_not_delay_others(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When the slow job finishes, it commits and the jobs claimed with it are released."""
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.3)
@@ -349,8 +350,9 @@ def test_a_job_that_takes_long_holds_no_others_back(
     assert [found.count for found in queue.claim("mailer", "other", QUEUE, 50, 10).deliveries] == [1] * 7
 
 
-def test_a_job_that_takes_long_and_costs_its_connection_stops_nobody(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.long
+def test_slow_job_that_loses_its_connection_does_not_block_others(
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A batch that exceeds its time budget and rolls back without progress is not released for being slow."""
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.1)
@@ -380,7 +382,7 @@ def test_a_job_that_takes_long_and_costs_its_connection_stops_nobody(
 
 
 def test_of_several_queues_one_job_at_a_time_is_claimed(
-    db: psycopg.Connection[Any], queue: Told, start: Callable[..., Worker]
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     names = ["mail", "sms", "push"]
     consumer = Consumer("mailer", queues=names, retry=SOON)
@@ -401,13 +403,13 @@ def test_of_several_queues_one_job_at_a_time_is_claimed(
 
 
 @pytest.fixture
-def cancelled(db: psycopg.Connection[Any], queue: Told) -> Callable[[uuid.UUID], Cancelled]:
+def cancelled(db: psycopg.Connection[Any], queue: RecordingQueue) -> Callable[[uuid.UUID], Cancelled]:
     return lambda job: cancel(db, Operations("mailer"), queue, "mail", job)
 
 
-def test_a_cancelled_job_is_not_run_whatever_redis_forgets(
+def test_cancellation_survives_redis_data_loss(
     db: psycopg.Connection[Any],
-    queue: Told,
+    queue: RecordingQueue,
     start: Callable[..., Worker],
     cancelled: Callable[[uuid.UUID], Cancelled],
 ) -> None:
@@ -428,9 +430,9 @@ def test_a_cancelled_job_is_not_run_whatever_redis_forgets(
     assert queue.settled[job] == queue.settled[on_its_way] == [Settled("cancelled")]
 
 
-def test_a_job_that_waits_for_another_try_is_cancelled_also_when_it_is_leased(
+def test_retry_can_be_cancelled_even_when_leased(
     db: psycopg.Connection[Any],
-    queue: Told,
+    queue: RecordingQueue,
     start: Callable[..., Worker],
     cancelled: Callable[[uuid.UUID], Cancelled],
     database_url: str,
@@ -461,7 +463,7 @@ def test_a_job_that_waits_for_another_try_is_cancelled_also_when_it_is_leased(
 @pytest.mark.parametrize(
     ("before", "status"), [("applied", "completed"), ("dead", "failed"), ("cancelled", "cancelled")]
 )
-def test_what_has_ended_cannot_be_cancelled(
+def test_finished_job_cannot_be_cancelled(
     db: psycopg.Connection[Any], cancelled: Callable[[uuid.UUID], Cancelled], before: str, status: Any
 ) -> None:
     job = uuid7()
@@ -473,7 +475,7 @@ def test_what_has_ended_cannot_be_cancelled(
 @pytest.mark.parametrize("waited", [False, True])
 def test_a_job_that_runs_cannot_be_cancelled_and_is_done_once(
     db: psycopg.Connection[Any],
-    queue: Told,
+    queue: RecordingQueue,
     start: Callable[..., Worker],
     cancelled: Callable[[uuid.UUID], Cancelled],
     monkeypatch: pytest.MonkeyPatch,
@@ -509,9 +511,9 @@ def test_a_job_that_runs_cannot_be_cancelled_and_is_done_once(
     assert db.execute("SELECT id FROM public.sent").fetchall() == [(job,)]
 
 
-def test_cancelling_and_running_at_once_end_in_one_of_both(
+def test_racing_job_is_either_cancelled_or_run(
     db: psycopg.Connection[Any],
-    queue: Told,
+    queue: RecordingQueue,
     start: Callable[..., Worker],
     database_url: str,
 ) -> None:
@@ -553,6 +555,6 @@ def test_cancelling_and_running_at_once_end_in_one_of_both(
     assert set(sent.values()) <= {1}
     for job in jobs:
         assert (outcome(db, job) == "applied") == (job in sent)
-        said = {found[job].status for found in ends if job in found}
-        assert ("cancelled" not in said) if job in sent else said <= {"cancelled", "running"}
+        message = {found[job].status for found in ends if job in found}
+        assert ("cancelled" not in message) if job in sent else message <= {"cancelled", "running"}
     assert db.execute("SELECT FROM message_failures").fetchall() == []

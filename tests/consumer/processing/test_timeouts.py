@@ -121,19 +121,19 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
 
 
 @pytest.mark.usefixtures("restless")
-def test_the_time_strikes_the_work_or_nothing(watchdog: HandlerWatchdog) -> None:
+def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 1000)
     assert min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("restless")
-def test_the_time_strikes_the_work_or_nothing_ten_thousand_times(watchdog: HandlerWatchdog) -> None:
+def test_interrupt_never_arrives_after_the_call_under_stress(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 10_000)
     assert min(ended[how] for how in ("done", "timeout", "interrupted", "its own")) > 50
 
 
-def test_nobody_is_struck_while_he_takes_a_lock(watchdog: HandlerWatchdog) -> None:
+def test_lock_acquisition_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
     class Lock:
         taken = False
 
@@ -160,7 +160,7 @@ def test_nobody_is_struck_while_he_takes_a_lock(watchdog: HandlerWatchdog) -> No
     assert not lock.taken
 
 
-def test_locks_of_logging_are_never_left_taken(watchdog: HandlerWatchdog) -> None:
+def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
     """Another thread must be able to log after an interrupt that arrives while a logging lock is held."""
     handler = logging.Handler()
 
@@ -186,7 +186,7 @@ def test_locks_of_logging_are_never_left_taken(watchdog: HandlerWatchdog) -> Non
 
 
 @pytest.mark.usefixtures("restless")
-def test_who_logs_without_end_stops_nobody_elses_log(watchdog: HandlerWatchdog) -> None:
+def test_interrupted_logging_does_not_block_other_threads(watchdog: HandlerWatchdog) -> None:
     log = logging.getLogger("tests.time_limits")
 
     def chatter() -> None:
@@ -204,7 +204,7 @@ def test_who_logs_without_end_stops_nobody_elses_log(watchdog: HandlerWatchdog) 
     assert not other.is_alive()
 
 
-def test_locks_of_logging_are_given_back_whatever_has_set_it_up() -> None:
+def test_logging_locks_are_released_after_reconfiguration() -> None:
     """`logging.config`, which Django uses, clears the handler list while the handlers remain in use."""
     log, handler = logging.getLogger("tests.time_limits.configured"), logging.NullHandler()
     handler.lock = threading.RLock()
@@ -220,7 +220,7 @@ def test_locks_of_logging_are_given_back_whatever_has_set_it_up() -> None:
         log.removeHandler(handler)
 
 
-def test_what_is_sent_late_strikes_nothing_of_ours(watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_interrupt_does_not_reach_the_caller(watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog decides to interrupt, but does so only after the call has finished."""
     raise_in, late = timeouts._raise_in, 0
 
@@ -248,7 +248,7 @@ def discarded() -> Iterator[list[object]]:
     sys.unraisablehook = before
 
 
-def test_a_finalizer_is_not_struck(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
+def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
     class Slow:
         def __del__(self) -> None:
             spin(0.01)
@@ -264,7 +264,7 @@ def test_a_finalizer_is_not_struck(watchdog: HandlerWatchdog, discarded: list[ob
     assert len(discarded) <= 5  # close to none; half without the finalizer check
 
 
-def test_what_python_throws_away_is_raised_again(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
+def test_discarded_interrupt_is_raised_again(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
     """Python discards exceptions in garbage collector callbacks."""
 
     def slow(phase: str, info: dict[str, int]) -> None:
@@ -287,7 +287,7 @@ def test_what_python_throws_away_is_raised_again(watchdog: HandlerWatchdog, disc
     assert _Interrupt in discarded
 
 
-def test_who_tidies_up_is_left_in_peace(watchdog: HandlerWatchdog) -> None:
+def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
     tidied: list[str] = []
 
     def work() -> None:
@@ -306,7 +306,7 @@ def test_who_tidies_up_is_left_in_peace(watchdog: HandlerWatchdog) -> None:
     assert tidied == ["up"]
 
 
-def test_what_returns_late_is_late(watchdog: HandlerWatchdog) -> None:
+def test_return_after_the_deadline_is_a_timeout(watchdog: HandlerWatchdog) -> None:
     """The handler may have caught the interrupt and done only part of its work."""
 
     def swallow() -> str:
@@ -318,20 +318,20 @@ def test_what_returns_late_is_late(watchdog: HandlerWatchdog) -> None:
         limited(watchdog, swallow, 0.01)
 
 
-def test_a_short_limit_after_a_long_one(watchdog: HandlerWatchdog) -> None:
+def test_earlier_deadline_wakes_the_watchdog(watchdog: HandlerWatchdog) -> None:
     """The watchdog is asleep until the longer deadline."""
     assert limited(watchdog, lambda: "done", 3600) == "done"
     with pytest.raises(HandlerTimeout):
         limited(watchdog, lambda: spin(3600), 0.05)
 
 
-def test_a_limit_is_not_the_one_before(watchdog: HandlerWatchdog) -> None:
+def test_previous_deadline_does_not_affect_the_next_call(watchdog: HandlerWatchdog) -> None:
     with suppress(HandlerTimeout):  # on a stalled machine
         limited(watchdog, lambda: spin(0.01), 0.05)
     assert limited(watchdog, lambda: spin(0.08), 30) == "done"
 
 
-def test_work_takes_little_longer_with_a_limit(watchdog: HandlerWatchdog) -> None:
+def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
     """No thread is started or woken for each."""
     threads = {thread.ident for thread in threading.enumerate()}
     for _ in range(1000):
@@ -339,7 +339,7 @@ def test_work_takes_little_longer_with_a_limit(watchdog: HandlerWatchdog) -> Non
     assert len({thread.ident for thread in threading.enumerate()} - threads) == 1
 
 
-def test_a_broken_hook_breaks_no_limit(watchdog: HandlerWatchdog) -> None:
+def test_failing_callback_does_not_disable_the_timeout(watchdog: HandlerWatchdog) -> None:
     def broken() -> None:
         raise RuntimeError("hook")
 
@@ -349,7 +349,7 @@ def test_a_broken_hook_breaks_no_limit(watchdog: HandlerWatchdog) -> None:
         limited(watchdog, lambda: spin(60), 0.01)
 
 
-def test_a_closed_watch_has_no_thread(watchdog: HandlerWatchdog) -> None:
+def test_close_stops_the_thread(watchdog: HandlerWatchdog) -> None:
     before = set(threading.enumerate())
     limited(watchdog, nothing, 30)
     (thread,) = set(threading.enumerate()) - before
@@ -359,7 +359,7 @@ def test_a_closed_watch_has_no_thread(watchdog: HandlerWatchdog) -> None:
     assert limited(watchdog, lambda: "done", 30) == "done"
 
 
-def test_no_garbage_is_collected_while_other_threads_are_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_collection_is_disabled_during_thread_inspection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Garbage collection during inspection can deadlock older Python versions."""
     monkeypatch.setattr(timeouts, "_GC_CAN_DEADLOCK", True)
     collections = list[str]()

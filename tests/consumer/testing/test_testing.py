@@ -67,9 +67,7 @@ def test_each_event_is_delivered_twice_and_applied_once(wallet: Consumer) -> Non
     assert result.deliveries == {"applied": 20, "duplicate": 20}
 
 
-def test_the_order_is_another_one_each_time_and_that_of_its_seed(
-    wallet: Consumer, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_order_is_random_and_reproducible_by_seed(wallet: Consumer, capsys: pytest.CaptureFixture[str]) -> None:
     seen: list[int] = []
     wallet.on("credited")(lambda event, session: seen.append(event.payload))
 
@@ -110,7 +108,7 @@ def test_a_sequence_is_applied_in_order_however_it_comes(wallet: Consumer) -> No
         assert seen == [1, 2, 3, 4, 5], f"seed {seed}"
 
 
-def test_what_has_no_handler_is_said_and_runs_when_there_is_one(wallet: Consumer) -> None:
+def test_unhandled_event_is_reported_and_runs_once_handled(wallet: Consumer) -> None:
     wallet.ignore("boring")
     rehearsal, odd = Rehearsal(wallet), event("odd")
     result = rehearsal.deliver(odd, event("boring"), strict=False)
@@ -137,7 +135,7 @@ def test_batches_come_as_lists_of_several_sizes(wallet: Consumer) -> None:
 # --- failures ------------------------------------------------------------------------------------------------------
 
 
-def test_a_failing_handler_fails_the_test_and_says_with_what(wallet: Consumer) -> None:
+def test_failing_handler_fails_the_test_with_its_error(wallet: Consumer) -> None:
     @wallet.on("credited")
     def credit(event: Any, session: Any) -> None:
         raise ZeroDivisionError("by zero")
@@ -150,7 +148,7 @@ def test_a_failing_handler_fails_the_test_and_says_with_what(wallet: Consumer) -
     assert "seed=3" in note
 
 
-def test_failures_are_tried_again_as_often_as_the_policy_says(wallet: Consumer) -> None:
+def test_failures_follow_the_retry_policy(wallet: Consumer) -> None:
     tries: list[str] = []
 
     @wallet.on("credited")
@@ -170,7 +168,7 @@ def test_failures_are_tried_again_as_often_as_the_policy_says(wallet: Consumer) 
     assert tries.count("good") >= 1, "with a savepoint that was rolled back it may have run more than once"
 
 
-def test_what_is_rejected_is_dead_at_once_and_what_is_nobodys_fault_waits(wallet: Consumer) -> None:
+def test_rejection_dead_letters_and_transient_error_waits(wallet: Consumer) -> None:
     down = True
 
     @wallet.on("credited", retry=Retry(attempts=2, retry_on=(ConnectionError,)))
@@ -188,13 +186,13 @@ def test_what_is_rejected_is_dead_at_once_and_what_is_nobodys_fault_waits(wallet
     assert rehearsal.deliver(never).outcomes == {"duplicate": 1, "applied": 1}
 
 
-def test_an_order_wants_keys_and_versions(wallet: Consumer) -> None:
+def test_ordering_requires_keys_and_versions(wallet: Consumer) -> None:
     wallet.on("moved", order=Order.LATEST)(lambda event, session: None)
     with pytest.raises(AssertionError, match="was dead-lettered: no_version"):
         Rehearsal(wallet).deliver(event("moved"))
 
 
-def test_a_payload_that_does_not_fit_says_where(wallet: Consumer) -> None:
+def test_payload_mismatch_names_the_path(wallet: Consumer) -> None:
     @wallet.on("credited")
     def credit(event: Envelope[int], session: None) -> None: ...
 
@@ -204,7 +202,7 @@ def test_a_payload_that_does_not_fit_says_where(wallet: Consumer) -> None:
         Rehearsal(wallet).deliver(event(payload="5"))
 
 
-def test_a_key_is_met_for_the_first_time_in_postgresql_only(engine: sa.Engine) -> None:
+def test_first_time_requires_postgresql(engine: sa.Engine) -> None:
     with Session(engine) as session, pytest.raises(SettingsError, match="first_time needs PostgreSQL, not sqlite"):
         first_time(session, "webhooks", "1")
 
@@ -240,7 +238,7 @@ def test_a_failed_handler_leaves_nothing_behind_and_the_others_stay(
     same.close()
 
 
-def test_what_is_recorded_can_be_delivered_to_the_next_consumer(wallet: Consumer, engine: sa.Engine) -> None:
+def test_recorded_events_can_be_delivered_to_another_consumer(wallet: Consumer, engine: sa.Engine) -> None:
     at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=3)))
 
     @wallet.on("credited")
@@ -327,7 +325,7 @@ def test_frozen_dataclass_exception_is_raised_unchanged(wallet: Consumer) -> Non
         Rehearsal(wallet).deliver(event())
 
 
-def test_stand_ins_are_handed_on_as_they_are(wallet: Consumer) -> None:
+def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
     class Fake:
         def __init__(self) -> None:
             self.added: list[Any] = []
@@ -369,7 +367,7 @@ def test_a_commit_that_fails_is_the_events_failure(wallet: Consumer) -> None:
     assert {f.event.id for f in result.failures} == {bad.id}
 
 
-def test_a_commit_that_fails_takes_everything_with_it(wallet: Consumer, engine: sa.Engine) -> None:
+def test_failed_commit_rolls_everything_back(wallet: Consumer, engine: sa.Engine) -> None:
     class Refusing(Session):
         left = 1
 
@@ -445,7 +443,7 @@ def test_async_and_typed_handlers_are_called_as_in_production(wallet: Consumer, 
     )
 
 
-def test_an_async_handler_gets_the_stand_in_as_it_is(wallet: Consumer) -> None:
+def test_async_handler_receives_the_mock_unchanged(wallet: Consumer) -> None:
     seen: list[Any] = []
 
     @wallet.on("credited")
@@ -508,7 +506,7 @@ def test_jobs_are_rehearsed_also_those_that_a_handler_records_for_later() -> Non
     assert result.returned == {receipt.id: {"message": "receipt"}, survey.id: {"message": "survey"}}
 
 
-def test_a_rehearsed_job_that_fails_is_tried_again_and_its_result_may_be_too_much() -> None:
+def test_jobs_are_retried_and_result_size_is_limited() -> None:
     mailer = Consumer("mailer", queues=["mail"], retry=Retry(attempts=2))
     results: Iterator[Any] = iter([ValueError("not now"), "x" * 70_000])
 

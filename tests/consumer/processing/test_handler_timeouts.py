@@ -1,0 +1,470 @@
+"""Handler timeouts on a real connection and within batches."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import psycopg
+import pydantic
+import pytest
+import sqlalchemy
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from consumer import Consumer, Envelope, Retry
+from consumer.processing.outcomes import Outcome
+from consumer.processing.processor import OVERDUE, Processor
+from consumer.runtime.threads import WorkerPool
+from consumer.settings import ConsumerSettings
+from consumer.worker.shared_state import notes
+from outbox.errors import HandlerTimeout
+from tests.support.invocation import (
+    Account,
+    CallHandler,
+    Entry,
+    Failures,
+    balance,
+    credit,
+    delivery,
+    event,
+    idle_in_transaction,
+)
+from tests.support.invocation import call as call
+from tests.support.invocation import engine as engine
+from tests.support.paths import ROOT
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually, fault_seconds
+
+
+def sleeps_in_sql(event: Envelope, session: Session) -> None:
+    session.execute(text("SELECT pg_sleep(60)"))
+
+
+def sleeps_in_raw_sql(event: Envelope, connection: psycopg.Connection[Any]) -> None:
+    connection.execute("SELECT pg_sleep(60)")
+
+
+def spins(event: Envelope, session: Any) -> None:
+    while True:
+        pass
+
+
+def spins_in_calls(event: Envelope, session: Any) -> None:
+    while True:
+        sum(range(1000))
+
+
+def waits_and_waits(event: Envelope, session: Any) -> None:
+    while True:
+        threading.Event().wait(0.01)
+
+
+def swallows(event: Envelope, session: Session) -> None:
+    with suppress(BaseException):
+        spins(event, session)
+
+
+def swallows_sql(event: Envelope, session: Session) -> None:
+    for _ in range(3):
+        with suppress(Exception), session.begin_nested():
+            sleeps_in_sql(event, session)
+
+
+async def awaits(event: Envelope, session: AsyncSession) -> None:
+    await asyncio.sleep(60)
+
+
+async def spins_async(event: Envelope, session: AsyncSession) -> None:
+    while True:
+        pass
+
+
+async def sleeps_in_async_sql(event: Envelope, session: AsyncSession) -> None:
+    await session.execute(text("SELECT pg_sleep(60)"))
+
+
+async def in_a_task(event: Envelope, session: AsyncSession) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(spins_async(event, session))
+
+
+async def flushes_late(event: Envelope, session: AsyncSession) -> None:
+    session.add(Entry(id=1, account="A"))
+    await session.execute(text("SELECT pg_sleep(60)"))
+
+
+SLOW = {
+    handler.__name__: handler
+    for handler in (
+        sleeps_in_sql, spins, spins_in_calls, waits_and_waits, swallows, swallows_sql, awaits, spins_async,
+        sleeps_in_async_sql, in_a_task, flushes_late,
+    )
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("handler", SLOW.values(), ids=SLOW.keys())
+def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.1$"):
+        call(handler, timeout_seconds=0.1)
+    assert idle_in_transaction(engine) == 0
+    call(credit, timeout_seconds=30)
+    assert balance(engine) == 1
+
+
+def test_raw_and_batch_handlers_have_time_outs_too(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    with pytest.raises(HandlerTimeout):
+        call(sleeps_in_raw_sql, raw=True, timeout_seconds=0.1)
+    with pytest.raises(HandlerTimeout):
+        call(
+            lambda events, session: sleeps_in_sql(events[0], session), event(), event(), batch=True, timeout_seconds=0.1
+        )
+    call(credit)
+    assert balance(engine) == 1
+
+
+def test_handler_within_its_timeout_succeeds(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    def handler(event: Envelope, session: Session) -> None:
+        session.get_one(Account, "A").balance += 1
+
+    for _ in range(50):
+        call(handler, timeout_seconds=30)
+        call(credit, timeout_seconds=30)
+    assert balance(engine) == 100
+
+
+def test_error_before_the_deadline_propagates(call: CallHandler) -> None:
+    def handler(event: Envelope, session: Session) -> None:
+        raise LookupError("its own")
+
+    with pytest.raises(LookupError, match="its own"):
+        call(handler, timeout_seconds=30)
+
+
+def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    cleaned: list[str] = []
+
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(0.01)
+            cleaned.append("async")
+
+    def plain(event: Envelope, session: Session) -> None:
+        try:
+            spins(event, session)
+        finally:
+            time.sleep(0.01)
+            cleaned.append("plain")
+
+    for each in (handler, plain):
+        with pytest.raises(HandlerTimeout):
+            call(each, timeout_seconds=0.05)
+    assert cleaned == ["async", "plain"]
+
+
+def test_uninterruptible_handler_is_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+    from consumer.processing import timeouts
+
+    monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
+    told, names = threading.Event(), list[str]()
+
+    def overdue() -> None:
+        names.append(threading.current_thread().name)
+        told.set()
+
+    def handler(event: Envelope, session: Session) -> None:
+        reader, writer = os.pipe()
+        threading.Thread(target=lambda: (told.wait(30), os.write(writer, b"x"))).start()
+        os.read(reader, 1)
+
+    with pytest.raises(HandlerTimeout):
+        call(handler, timeout_seconds=0.05, overdue=overdue)
+    assert names == ["handler watchdog"]
+
+
+def test_interrupted_handler_is_not_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[int] = []
+    for handler in (sleeps_in_sql, spins, awaits):
+        with pytest.raises(HandlerTimeout):
+            call(handler, timeout_seconds=0.05, overdue=lambda: told.append(1))
+    assert told == []
+
+
+def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    """Otherwise the child would consume its parent's loop wake-ups and wait for a missing thread."""
+    loops: list[asyncio.AbstractEventLoop] = []
+
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        loops.append(asyncio.get_running_loop())
+        await credit(event, session)
+
+    call(handler, timeout_seconds=30)
+    engine.dispose()
+    child = os.fork()
+    if child == 0:
+        code = 1
+        with suppress(BaseException):
+            signal.alarm(60)
+            try:
+                call(awaits, timeout_seconds=0.05)
+            except HandlerTimeout:
+                call(handler, timeout_seconds=30)
+                code = int(loops[0] is loops[1])
+        os._exit(code)
+    assert os.waitpid(child, 0)[1] == 0
+    call(handler, timeout_seconds=30)
+    assert loops[0] is loops[1]
+    assert balance(engine) == 3
+
+
+@pytest.mark.parametrize("slow", [spins, awaits, sleeps_in_sql, sleeps_in_async_sql])
+def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) -> None:
+    consumer = Consumer("kinds", topics=["accounts"])
+    consumer.on("credited")(credit)
+    consumer.on("slow", timeout_seconds=0.05)(slow)
+    processor = Processor(consumer, engine)
+    batch = [delivery("credited"), delivery("slow"), delivery("credited")]
+    assert processor.process(batch) == [Outcome.APPLIED, Outcome.RETRY, Outcome.APPLIED]
+    assert balance(engine) == 2
+    assert Failures(engine).waiting == [("HandlerTimeout", 1)]
+    assert processor.process(batch) == [Outcome.DUPLICATE] * 3
+
+
+@dataclass
+class Payment:
+    amount: Decimal
+    payer: str = "somebody"
+
+
+class Refund(pydantic.BaseModel):
+    amount: Decimal
+
+
+def test_typed_payloads_are_decoded_and_mismatches_dead_lettered(
+    engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen: list[Any] = []
+    consumer = Consumer("kinds", topics=["accounts"])
+
+    @consumer.on("paid")
+    def paid(event: Envelope[Payment], session: Session) -> None:
+        seen.append(event.payload)
+
+    @consumer.on("refunded")
+    async def refunded(event: Envelope[Refund], session: AsyncSession) -> None:
+        seen.append(event.payload)
+
+    @consumer.on_batch("paid.often")
+    def paid_often(events: list[Envelope[Payment]], session: Session) -> None:
+        seen.append(sum(event.payload.amount for event in events))
+
+    good, bad = '{"amount": "0.10"}', '{"amount": "0.10", "payer": 9007199254740881}'
+    batch = [
+        delivery("paid", good),
+        delivery("paid", bad),
+        delivery("refunded", good),
+        delivery("refunded", "9007199254740881"),
+    ]
+    batch += [delivery("paid.often", good), delivery("paid.often", bad), delivery("paid.often", good)]
+    applied, dead = Outcome.APPLIED, Outcome.DEAD
+    processor = Processor(consumer, engine)
+    assert processor.process(batch) == [applied, dead, applied, dead, applied, dead, applied]
+    assert seen == [Payment(Decimal("0.10")), Refund(amount=Decimal("0.10")), Decimal("0.20")]
+    assert Failures(engine).dead == [
+        ("payload", "payload.payer: Expected `str`, got `int`"),
+        ("payload", "payload: model_type"),
+        ("payload", "payload.payer: Expected `str`, got `int`"),
+    ]
+    assert "9007199254740881" not in caplog.text
+    assert processor.process(batch) == [Outcome.DUPLICATE] * 7
+
+
+_HANGS = """
+import logging, os, sys
+from consumer import Consumer
+from consumer.processing import timeouts
+from consumer.processing.processor import Processor
+from outbox.postgres import schema
+from outbox.transport import Delivery
+timeouts._GRACE_SECONDS = 0.2
+logging.basicConfig()
+consumer = Consumer("kinds", topics=["accounts"])
+held = os.pipe()
+
+@consumer.on("credited")
+def credited(event, session):
+    pass
+
+def hang(event, session):
+    for handler in logging.getLogger().handlers:
+        if "log" in sys.argv:
+            handler.acquire()  # blocks all logging
+    os.read(held[0], 1)
+
+if "batch" in sys.argv:
+    consumer.on_batch("hangs", timeout_seconds=0.1)(hang)
+else:
+    consumer.on("hangs", timeout_seconds=0.1)(hang)
+engine = schema.engine(sys.argv[1], "hangs")
+deliveries = [Delivery("accounts", f"{n}-0", {k.encode(): v.encode() for k, v in
+    {"id": id, "type": type, "subject": "A", "data": "1"}.items()}) for n, (id, type) in enumerate(
+    [("0199a0a0-0000-7000-8000-000000000001", "credited"), ("0199a0a0-0000-7000-8000-000000000002", "hangs"),
+     ("0199a0a0-0000-7000-8000-000000000003", "hangs")], 1)]
+Processor(consumer, engine).process(deliveries[: 3 if "batch" in sys.argv else 2])
+"""
+
+
+def _hangs(database_url: str, *how: str) -> subprocess.CompletedProcess[str]:
+    program = [sys.executable, "-c", _HANGS, database_url, *how]
+    return subprocess.run(program, capture_output=True, text=True, timeout=100, cwd=ROOT)
+
+
+@pytest.mark.long
+def test_uninterruptible_handler_records_a_timeout_and_exits(database_url: str, engine: sqlalchemy.Engine) -> None:
+    done = _hangs(database_url)
+    assert done.returncode == OVERDUE
+    assert "CRITICAL:consumer.process:the handler of hangs 0199a0a0-0000-7000-8000-000000000002" in done.stderr
+    assert Failures(engine).waiting == [("HandlerTimeout", 1)]
+    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages ORDER BY 1") == [
+        ("0199a0a0-0000-7000-8000-000000000001", "applied"),
+        ("0199a0a0-0000-7000-8000-000000000002", "waiting"),
+    ]
+    assert _hangs(database_url).returncode == 0  # delivered again: it waits, and is not called before it is due
+
+
+def test_uninterruptible_batch_handler_records_no_failure(database_url: str, engine: sqlalchemy.Engine) -> None:
+    assert _hangs(database_url, "batch").returncode == OVERDUE
+    assert Failures(engine).waiting == []
+    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages") == [
+        ("0199a0a0-0000-7000-8000-000000000001", "applied")
+    ]
+
+
+@pytest.mark.long
+def test_process_exits_even_if_logging_is_blocked(database_url: str) -> None:
+    assert _hangs(database_url, "log").returncode == OVERDUE
+
+
+@pytest.mark.long
+def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
+    database_url: str, redis_url: str, prefix: str
+) -> None:
+    """Timeouts and shutdowns interrupt handlers of every kind in four threads, with network latency.
+
+    Retries complete every event, and five later events are applied normally.
+    """
+    chance, started, out_of_step = random.Random(80), list[uuid.UUID](), list[str]()
+    delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(120, 300))
+    consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
+    limit = {"timeout_seconds": 15 * delay}
+
+    def steps(event: Envelope) -> list[str]:
+        """Queries and their expected results. Some events get enough to time out."""
+        started.append(event.id)
+        time.sleep(chance.uniform(0, delay))
+        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, 20)))]
+
+    def answered(sent: str, got: object) -> None:
+        if got != sent:
+            out_of_step.append(f"{sent}: {got}")
+
+    @consumer.on("plain", **limit)
+    def plain(event: Envelope, session: Session) -> None:
+        session.execute(text("INSERT INTO effects VALUES (:id, :payload)"), {"id": event.id, "payload": event.payload})
+        for sent in steps(event):
+            answered(sent, session.scalar(text("SELECT :sent"), {"sent": sent}))
+        session.get_one(Account, event.key, with_for_update=True).balance += event.payload
+
+    @consumer.on("raw", raw=True, **limit)
+    def raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
+        connection.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (event.payload, event.key))
+        for sent in steps(event):
+            row = connection.execute("SELECT %s::text", (sent,)).fetchone()
+            answered(sent, row and row[0])
+        connection.execute("INSERT INTO effects VALUES (%s, %s)", (event.id, event.payload))
+
+    @consumer.on("async", **limit)
+    async def asynchronous(event: Envelope, session: AsyncSession) -> None:
+        insert = text("INSERT INTO effects VALUES (:id, :payload)")
+        await session.execute(insert, {"id": event.id, "payload": event.payload})
+        for sent in steps(event):
+            async with session.begin_nested():
+                answered(sent, await session.scalar(text("SELECT :sent"), {"sent": sent}))
+            await asyncio.sleep(0)
+        (await session.get_one(Account, event.key, with_for_update=True)).balance += event.payload
+
+    with RelayHarness(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
+        proxy.delay_seconds = delay
+        bench.db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance integer)")
+        bench.db.execute("INSERT INTO accounts SELECT 'k' || i, 0 FROM generate_series(0, 19) i UNION VALUES ('A', 0)")
+        bench.db.execute("CREATE TABLE effects (event_id uuid, amount integer)")
+        for n in range(number):
+            bench.write(type=("plain", "raw", "async")[n % 3], payload=1, key=f"k{n % 20}")
+        relay = bench.relay()
+        drain(relay)
+        settings = ConsumerSettings(
+            database_url=through(proxy, database_url), redis_url=redis_url, key_prefix=prefix, batch_size=5,  # type: ignore[arg-type]
+            block_seconds=0.05, check_seconds=0.05, claim_seconds=10,
+        )  # fmt: skip
+
+        def applied() -> int:
+            return int(bench.one("SELECT count(*) FROM effects"))
+
+        def sessions(state: str = "%") -> int:
+            return int(
+                bench.one(
+                    "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
+                    "AND application_name LIKE '%%consumer kinds' AND state LIKE %s",
+                    state,
+                )
+            )
+
+        for last in (number // 3, 2 * number // 3, number):  # twice it is stopped in the middle
+            crew = WorkerPool(consumer, settings, notes(4))
+            thread = threading.Thread(target=crew.run)
+            thread.start()
+            try:
+                eventually(lambda: applied() >= last, 60)  # noqa: B023
+                if last == number:
+                    bench.write(5, type="async", payload=50)
+                    drain(relay)
+                    eventually(lambda: applied() == number + 5)
+                    eventually(lambda: not bench.one("SELECT count(*) FROM message_failures"))
+                    eventually(lambda: bench.redis.xpending(bench.key(), "kinds")["pending"] == 0)
+                    eventually(lambda: not sessions("idle in%") and not held(crew))  # noqa: B023
+            finally:
+                crew.stop()
+                thread.join(30)
+            assert not thread.is_alive()
+            assert held(crew) == 0
+            eventually(lambda: not sessions("idle in%"), 2)
+            eventually(lambda: not sessions())
+        assert out_of_step == []
+        assert len(started) > 1.2 * (number + 5), "many have not come to their end"
+        assert bench.one("SELECT balance FROM accounts WHERE id = 'A'") == 250
+        assert bench.one("SELECT sum(balance) FROM accounts") == number + 250
+        assert set(bench.effects().values()) == {1}
+        assert bench.one("SELECT count(*), count(*) FILTER (WHERE outcome = 'applied') FROM processed_messages") == (
+            number + 5, number + 5,
+        )  # fmt: skip
+        assert bench.dead() == 0
+
+
+def held(crew: WorkerPool) -> int:
+    """Count checked-out connections."""
+    return sum(worker._engine.pool.checkedout() for worker in crew._workers)  # type: ignore[attr-defined]

@@ -1,0 +1,150 @@
+"""Pending scans, batch limits and progress reports."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from consumer import Envelope, Order
+from consumer.worker import Worker
+from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.transport import MemoryTransport
+from outbox.transport.base import Claim, Delivery
+from tests.support.failing_handlers import (
+    APPLIED,
+    RETRY,
+    bad,
+)
+from tests.support.waiting import eventually
+from tests.support.wallet import TOPIC, Database, entry, rename, wallet
+
+
+class CallRecordingTransport(MemoryTransport):
+    """Records calls in order. Scanning pending deliveries takes a configurable time."""
+
+    def __init__(self, look_seconds: float = 0.0) -> None:
+        super().__init__()
+        self.asked: list[str] = []
+        self._look = threading.Event()
+        self._look_seconds = look_seconds
+
+    def read(self, *arguments: Any) -> list[Delivery]:
+        found = super().read(*arguments)
+        self.asked.append(f"read {len(found)}")
+        return found
+
+    def claim(self, *arguments: Any) -> Claim:
+        self._look.wait(self._look_seconds)  # never set; simulates latency
+        found = super().claim(*arguments)
+        if arguments[2] == TOPIC:  # not the replay stream
+            self.asked.append(f"claim {len(found.deliveries)}")
+        return found
+
+
+def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, start: Callable[..., Worker]) -> None:
+    transport = CallRecordingTransport()
+    for _ in range(8):
+        transport.add(TOPIC, entry())
+    transport.open("ledger", [TOPIC])
+    left = transport.read("ledger", "crashed", [TOPIC], 8, 0)
+    transport.hand_back("ledger", "crashed", left)  # so that they are due
+    for _ in range(8):
+        transport.add(TOPIC, entry())
+    transport.asked.clear()
+    worker = start(wallet(), transport, batch_size=2, claim_seconds=60)
+    for _ in range(8):
+        assert worker.run_once() == {APPLIED: 2}
+    assert transport.asked == ["claim 2", "read 2"] * 4
+
+
+@pytest.mark.parametrize(("look_seconds", "most"), [(0.0, 1000), (0.05, 2)])
+def test_long_pending_lists_are_scanned_less_often(
+    look_seconds: float, most: int, database: Database, start: Callable[..., Worker]
+) -> None:
+    """A 50 ms scan delays the next one by 2.5 s instead of 20 ms."""
+    transport = CallRecordingTransport(look_seconds)
+    worker = start(wallet(), transport, claim_seconds=60)
+    for _ in range(50):
+        worker.run_once()
+    looks = [asked for asked in transport.asked if asked.startswith("claim")]
+    assert len(transport.asked) - len(looks) == 50
+    assert len(looks) <= most
+    assert len(looks) > 10 or most == 2
+
+
+def test_batch_size_limits_a_group_across_lanes(database: Database, start: Callable[..., Worker]) -> None:
+    lanes = {TOPIC: 4}
+    transport = MemoryTransport()
+    for lane in range(4):
+        for _ in range(3):
+            transport.add(f"{TOPIC}:{lane}", entry())
+    worker = start(wallet(), transport, batch_size=3, lanes=lanes)
+    assert worker.run_once() == {APPLIED: 3}
+    per_transaction = "SELECT count(*) FROM public.effects GROUP BY xmin::text"
+    assert worker.run_once() == {APPLIED: 3}
+    assert database.all(per_transaction) == [1] * 6
+    assert sum(transport.pending("ledger", f"{TOPIC}:{lane}") for lane in range(4)) == 6
+    worker.close()  # releases the rest
+    other = start(wallet(), transport, batch_size=3, lanes=lanes, claim_seconds=3600)
+    assert other.run_once() == {APPLIED: 3}
+    assert other.run_once() == {APPLIED: 3}
+    assert database.effects == 12
+
+
+def test_completed_iteration_counts_as_progress(database: Database, start: Callable[..., Worker]) -> None:
+    """Empty iterations count as progress; iterations in which PostgreSQL fails do not."""
+    transport = MemoryTransport()
+    worker = start(wallet(), transport, backoff_max_seconds=0.02)
+
+    def status() -> str:
+        return worker.pulses["worker-0"].look("worker-0", 30).status
+
+    assert status() == "waits"
+    thread = threading.Thread(target=worker.run, daemon=True)
+    thread.start()
+    eventually(lambda: status() == "ok")  # no deliveries
+    failures: list[int] = []
+    process = worker._processor.run
+
+    def fails(*arguments: Any) -> Any:
+        failures.append(1)
+        raise DatabaseUnavailable("away")
+
+    worker._processor.run = fails  # type: ignore[method-assign]
+    transport.add(TOPIC, entry())
+    eventually(lambda: len(failures) > 1)
+    before = len(failures)
+    eventually(lambda: status() == "waits" and len(failures) > before + 10)
+    assert status() == "waits"
+    worker._processor.run = process  # type: ignore[method-assign]
+    eventually(lambda: status() == "ok")
+    worker.stop()
+    thread.join(5)
+
+
+def test_long_iteration_reports_progress(database: Database, start: Callable[..., Worker]) -> None:
+    seen: list[float] = []
+
+    def slow(event: Envelope, session: Any) -> None:
+        loop = worker.pulses["worker-0"].look("worker-0", 30)
+        assert loop.why == "in the handler of bad for 0 s"
+        seen.append(time.monotonic() - loop.seconds)
+        raise RuntimeError
+
+    transport = MemoryTransport()
+    for _ in range(3):
+        transport.add(TOPIC, entry("bad"))
+    worker = start(bad(slow), transport)
+    worker.pulses["worker-0"].begin()
+    assert worker.run_once() == {RETRY: 3}
+    assert seen[0] < seen[1] < seen[2]
+
+
+def test_invalid_order_is_rejected(database: Database) -> None:
+    with pytest.raises(SettingsError, match=r"Order.LATEST or Order.NEXT, is 'latest'"):
+        wallet().on("moved", order="latest")  # type: ignore[arg-type]
+    wallet().on("moved", order=Order.LATEST)(rename)

@@ -1,0 +1,441 @@
+"""Handlers' use of their transaction, ledger storage and aborting."""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy
+from psycopg import sql
+from psycopg.pq import PollingStatus
+from sqlalchemy import text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
+
+from consumer import Consumer, Envelope, Order
+from consumer.ledger import Ledger
+from consumer.processing import transactions
+from consumer.processing.outcomes import Outcome
+from consumer.processing.processor import Processor
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox.envelope import uuid7
+from outbox.errors import DatabaseUnavailable
+from outbox.postgres import schema as schemas
+from outbox.telemetry import Claimed, Measurement
+from outbox.transport import MemoryTransport
+from tests.support.catalog import existing_partitions
+from tests.support.waiting import flush_statistics
+from tests.support.wallet import (
+    APPLIED,
+    DEAD,
+    DUPLICATE,
+    PARKED,
+    RETRY,
+    TOPIC,
+    Database,
+    Name,
+    again,
+    credit,
+    deliveries,
+    drain,
+    entry,
+    rename,
+    stored_outcomes,
+    wallet,
+)
+
+MISUSES: dict[str, Callable[[Any], Any]] = {
+    "rollback": lambda session: session.rollback(),
+    "close": lambda session: session.close(),
+    "roll the connection back": lambda session: session.connection().rollback(),
+    "roll the driver's back": lambda session: session.connection().connection.driver_connection.rollback(),
+    "close the driver's": lambda session: session.connection().connection.driver_connection.close(),
+}
+RAW_MISUSES: dict[str, Callable[[Any], Any]] = {
+    "rollback": lambda connection: connection.rollback(),
+    "close": lambda connection: connection.close(),
+}
+
+
+def _misused(misuse: Callable[[Any], Any], raw: bool, database: Database, engine: sqlalchemy.Engine) -> list[Any]:
+    """Process three events; the second misuses its session after writing. Then retry it without the misuse."""
+    once = True
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on("credited")(credit)
+
+    @consumer.on("misused", raw=raw)
+    def handler(event: Envelope, given: Any) -> None:
+        nonlocal once
+        if raw:
+            given.execute("INSERT INTO public.effects VALUES ('ledger', %s, 1)", (event.id,))
+        else:
+            credit(event, given)
+        if once:
+            misuse(given)
+
+    processor = Processor(consumer, engine)
+    batch = deliveries(entry(subject="A"), entry("misused", subject="B"), entry(subject="C"))
+    first = processor.process(batch)
+    left = database.all("SELECT DISTINCT event_id::text FROM public.effects")
+    assert sorted(left) == sorted(batch[n].fields[b"id"].decode() for n in (0, 2))
+    assert database.processed == {"applied": 2, "waiting": 1}
+    once = False
+    assert again(processor, database) == [APPLIED]
+    assert processor.process(batch) == [DUPLICATE] * 3
+    assert database.effects == 3
+    return first
+
+
+@pytest.mark.parametrize("misuse", MISUSES.values(), ids=MISUSES.keys())
+def test_a_handler_that_ends_its_session_applies_nothing(
+    misuse: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert _misused(misuse, False, database, engine) == [APPLIED, RETRY, APPLIED]
+    assert [r.action for r in caplog.records if r.levelno == logging.ERROR] == ["handler_failed"]  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("misuse", RAW_MISUSES.values(), ids=RAW_MISUSES.keys())
+def test_a_raw_handler_that_ends_its_connection_applies_nothing(
+    misuse: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine
+) -> None:
+    assert _misused(misuse, True, database, engine) == [APPLIED, RETRY, APPLIED]
+
+
+@pytest.mark.parametrize("method", ["rollback", "close"])
+def test_rollback_or_close_fails_the_event_with_handler_misuse(
+    method: str, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on("credited")(lambda event, session: (credit(event, session), getattr(session, method)()))
+    assert Processor(consumer, engine).process(deliveries(entry())) == [RETRY]
+    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
+
+
+COMMITS: dict[str, Callable[[Any], Any]] = {
+    "session": lambda session: session.commit(),
+    "connection": lambda session: session.connection().commit(),
+    "driver": lambda session: session.connection().connection.driver_connection.commit(),
+    "raw": lambda connection: connection.commit(),
+}
+
+
+@pytest.mark.parametrize("target", COMMITS)
+def test_commit_in_a_handler_is_deferred_until_it_returns(
+    target: str, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+
+    @consumer.on("credited", raw=target == "raw")
+    def handler(event: Envelope, given: Any) -> None:
+        insert = "INSERT INTO public.effects (consumer) VALUES ('ledger')"
+        for _ in range(2):
+            given.execute(insert if target == "raw" else text(insert))
+            COMMITS[target](given)
+        if event.key == "B":
+            raise RuntimeError("after commit()")
+
+    batch = deliveries(*(entry(subject=key) for key in "ABC"))
+    assert Processor(consumer, engine).process(batch) == [APPLIED, RETRY, APPLIED]
+    assert (database.effects, database.processed) == (4, {"applied": 2, "waiting": 1})
+
+
+def _batch_of_ten(
+    database: Database, engine: sqlalchemy.Engine, handler: Any
+) -> tuple[list[Outcome | None], Counter[str]]:
+    """Three of ten events are duplicates; the sixth violates a unique constraint. O-21 covers acknowledgement."""
+    database.connection.execute("INSERT INTO public.names VALUES ('taken')")
+    consumer = wallet()
+    consumer.on("named")(handler)
+    processor = Processor(consumer, engine)
+    before = [entry() for _ in range(3)]
+    processor.process(deliveries(*before))
+    fresh = [entry() for _ in range(6)]
+    batch = deliveries(*before[:2], *fresh[:3], entry("named", {"name": "taken"}), *fresh[3:], before[2])
+    return processor.process(batch), database.processed
+
+
+def test_o_38_an_integrity_error_caught_in_a_savepoint_is_fine(database: Database, engine: sqlalchemy.Engine) -> None:
+    def handler(event: Envelope, session: Session) -> None:
+        try:
+            with session.begin_nested():
+                session.add(Name(name=event.payload["name"]))
+        except IntegrityError:
+            credit(event_with_amount(event), session)
+
+    outcomes, processed = _batch_of_ten(database, engine, handler)
+    assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 7 + [DUPLICATE]
+    assert (database.effects, processed) == (10, {"applied": 10})
+
+
+def test_o_38_an_integrity_error_caught_without_a_savepoint_fails_that_event_only(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    def handler(event: Envelope, session: Session) -> None:
+        try:
+            session.execute(text("INSERT INTO public.names VALUES (:n)"), {"n": event.payload["name"]})
+        except IntegrityError:
+            credit  # what it wanted to do instead  # noqa: B018
+
+    outcomes, processed = _batch_of_ten(database, engine, handler)
+    assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 3 + [RETRY] + [APPLIED] * 3 + [DUPLICATE]
+    assert (database.effects, processed) == (9, {"applied": 9, "waiting": 1})
+    assert "outside of session.begin_nested()" in caplog.text
+    assert "current transaction is aborted" not in caplog.text
+
+
+def test_o_38_continuing_in_an_aborted_transaction_fails_the_event(
+    database: Database, engine: sqlalchemy.Engine
+) -> None:
+    def handler(event: Envelope, session: Session) -> None:
+        try:
+            session.add(Name(name=event.payload["name"]))
+            session.flush()
+        except IntegrityError:
+            credit(event_with_amount(event), session)
+
+    outcomes, processed = _batch_of_ten(database, engine, handler)
+    assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 3 + [RETRY] + [APPLIED] * 3 + [DUPLICATE]
+    assert (database.effects, processed) == (9, {"applied": 9, "waiting": 1})
+
+
+def event_with_amount(event: Envelope) -> Envelope:
+    return Envelope(event.id, event.topic, event.type, b"", {"amount": "1.00"}, key=event.key)
+
+
+def test_pending_changes_are_flushed_so_that_the_right_event_is_named(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    started: list[str] = []
+    consumer = Consumer("ledger", topics=[TOPIC])
+
+    @consumer.on("named")
+    def handler(event: Envelope, session: Session) -> None:
+        started.append(event.payload["name"])
+        session.add(Name(name=event.payload["name"]))
+
+    database.connection.execute("INSERT INTO public.names VALUES ('b')")
+    batch = deliveries(*(entry("named", {"name": name}, subject=name) for name in "abc"))
+    assert Processor(consumer, engine).process(batch) == [APPLIED, RETRY, APPLIED]
+    assert started == [*"abc"]
+    failed = [r for r in caplog.records if getattr(r, "action", "") == "handler_failed"]
+    assert [r.event_id for r in failed] == [batch[1].fields[b"id"].decode()]  # type: ignore[attr-defined]
+    assert database.all("SELECT name FROM public.names ORDER BY name") == ["a", "b", "c"]
+
+
+def test_o_94_message_content_is_never_executed_as_sql(database: Database, engine: sqlalchemy.Engine) -> None:
+    """SQL in the type, key, field name or payload is inert in applied, dead-lettered and parked events."""
+    injection = "x'); SELECT pg_sleep(3600)--\"; DROP TABLE accounts; --%s %(a)s {x} :y"
+    consumer = wallet()
+    consumer.on(injection, order=Order.LATEST)(rename)
+    good = entry(injection, {"name": injection}, version=1, subject=injection, source="/x") | {
+        injection.encode(): injection.encode()
+    }
+    batch = deliveries(
+        good,
+        entry(injection, {"name": injection}, subject=injection),  # without a version
+        {injection.encode(): injection.encode()},
+        entry(f"unknown{injection}", subject=injection),
+        stream=TOPIC,
+    )
+    assert Processor(consumer, engine).process(batch) == [APPLIED, DEAD, DEAD, PARKED]
+    assert database.one("SELECT id, name, version FROM public.accounts") == (injection, injection, 1)
+    assert database.one("SELECT type, key, version FROM public.entity_versions") == (injection, injection, 1)
+    assert (
+        database.one("SELECT count(*) FROM public.dead_letters WHERE %s::bytea = ANY (fields)", injection.encode()) == 2
+    )
+
+
+def test_failures_do_not_log_payloads(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    consumer = Consumer("ledger", topics=[TOPIC])
+
+    @consumer.on("named")
+    def handler(event: Envelope, session: Session) -> None:
+        session.execute(text("INSERT INTO public.nowhere VALUES (:secret)"), {"secret": event.payload["secret"]})
+
+    assert Processor(consumer, engine).process(deliveries(entry("named", {"secret": "S3cr3t"}))) == [RETRY]
+    assert "UndefinedTable" in caplog.text
+    assert all("S3cr3t" not in record.getMessage() for record in caplog.records)
+
+
+def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
+    """100,000 rows instead of two million; prepared statements with generic plans too, as after many executions."""
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        Ledger("ledger").partitions.create(connection, 7, 2)
+        connection.execute(
+            "INSERT INTO public.processed_messages (consumer, event_id) "
+            "SELECT 'ledger', gen_random_uuid() FROM generate_series(1, 100000)"
+        )
+        connection.execute("ANALYZE public.processed_messages")
+
+    def scans() -> Any:
+        flush_statistics(database.connection)  # of what this connection itself has read
+        database.connection.execute("SELECT pg_stat_clear_snapshot()")
+        return database.one(
+            "SELECT sum(seq_scan), sum(seq_tup_read), sum(idx_scan) FROM pg_stat_user_tables "
+            "WHERE relname = 'processed_messages_default'"
+        )
+
+    present = set(database.all("SELECT event_id FROM public.processed_messages LIMIT 300"))
+    for threshold, plans in ((None, "auto"), (0, "force_generic_plan")):
+        with psycopg.connect(database_url, autocommit=True, prepare_threshold=threshold) as connection:
+            connection.execute(sql.SQL("SET plan_cache_mode = {}").format(plans))
+            before = scans()
+            ledger = Ledger("ledger")
+            for _ in range(12):
+                absent = {uuid.uuid4() for _ in range(200)}
+                assert stored_outcomes(ledger, connection, [*present, *absent]).keys() == present
+                assert ledger.processed.claim(connection, present | absent) == absent
+            flush_statistics(connection)
+            connection.execute("SELECT 1")
+            after = scans()
+        # A lookup without the index reads the whole table. Tolerate small unrelated scans.
+        assert after[1] - before[1] < 100_000, (threshold, before, after)
+        assert after[2] > before[2] + 1000
+
+
+@pytest.mark.parametrize("schema", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c$"])
+def test_odd_schema_names(schema: str, empty_database_url: str) -> None:
+    schemas.upgrade(empty_database_url, "consumer", schema=schema)
+    engine = schemas.engine(empty_database_url, "odd")
+    database = Database(empty_database_url)
+    batch = deliveries(entry(), entry("renamed", {"name": "B"}, version=2), entry(data=b"{"), entry("renamed"))
+    try:
+        worker = Worker(
+            wallet(),
+            ConsumerSettings(
+                database_url=empty_database_url, redis_url="redis://unused", schema_name=schema, block_seconds=0.02
+            ),
+            transport=(transport := MemoryTransport()),
+            engine=engine,
+        )
+        for delivery in batch:
+            transport.add(TOPIC, dict(delivery.fields))
+        assert worker.run_once() == {APPLIED: 2, DEAD: 2}
+        tables = set(
+            database.all("SELECT relname FROM pg_class WHERE relnamespace = quote_ident(%s)::regnamespace", schema)
+        )
+        assert {"processed_messages", "entity_versions", "dead_letters", "processed_messages_default"} <= tables
+        assert sum(re.fullmatch(r"processed_messages_\d+_\d+", name) is not None for name in tables) == 5
+        count = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, "processed_messages"))
+        assert database.connection.execute(count).fetchone() == (3,)
+        in_public = database.all("SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1")
+        assert in_public == ["accounts", "effects", "names"]  # the test's own
+    finally:
+        engine.dispose()
+        database.connection.close()
+
+
+def test_rows_go_to_the_partition_of_their_time(
+    database: Database, engine: sqlalchemy.Engine, start: Callable[..., Worker]
+) -> None:
+    transport = MemoryTransport()
+    ids = {"now": uuid7(), "random": uuid.uuid4(), "old": uuid.UUID("01000000-0000-7000-8000-000000000000")}
+    for event_id in ids.values():
+        transport.add(TOPIC, entry(id=event_id))
+    worker = start(wallet(), transport)
+    assert drain(worker, transport, deliveries=3) == {APPLIED: 3}
+    rows = dict(database.all("SELECT event_id, tableoid::regclass::text FROM public.processed_messages"))
+    where = {name: rows[event_id] for name, event_id in ids.items()}
+    # A version 4 id is random and may fall into a partition, with odds of some 10**-7 for four weeks of 8,900 years.
+    assert where["random"] == where["old"] == "processed_messages_default"
+    low, high = map(int, where["now"].rsplit("_", 2)[1:])
+    assert low <= ids["now"].int >> 80 < high
+    assert high - low == 7 * 86_400_000
+    for event_id in ids.values():
+        transport.add(TOPIC, entry(id=event_id))
+    assert drain(worker, transport, deliveries=3) == {DUPLICATE: 3}
+
+
+def test_partitions_are_created_once_and_receive_existing_rows(database: Database, engine: sqlalchemy.Engine) -> None:
+    Processor(wallet(), engine).process(deliveries(entry(), entry()))
+    where = "SELECT DISTINCT tableoid::regclass::text FROM public.processed_messages"
+    assert database.all(where) == ["processed_messages_default"]
+    ledger = Ledger("ledger")
+    assert [ledger.partitions.create(database.connection, 7, 2) for _ in range(2)] == [3, 0]
+    assert database.one(where) != "processed_messages_default"
+    assert ledger.partitions.create(database.connection, 1, 30) > 0  # a new width continues the range
+    assert database.processed == {"applied": 2}
+
+
+def test_an_empty_search_path(database: Database, database_url: str) -> None:
+    url = f"{database_url}?options=-c%20search_path%3D"
+    engine = schemas.engine(url, "lost")
+    with engine.connect() as connection:
+        assert connection.execute(text("SHOW search_path")).scalar() in ("", '""')
+    transport = MemoryTransport()
+    worker = Worker(
+        wallet(),
+        ConsumerSettings(database_url=url, redis_url="redis://unused", block_seconds=0.02),
+        transport=transport,
+        engine=engine,
+    )
+    for fields in (entry(), entry("renamed", {"name": "B"}, version=2), entry(data=b"{"), entry("renamed")):
+        transport.add(TOPIC, fields)
+    assert worker.run_once() == {APPLIED: 2, DEAD: 2}
+    assert len(existing_partitions(database.connection, "public", "processed_messages")) == 6
+    engine.dispose()
+
+
+def test_o_36_deliveries_deleted_while_pending_are_counted(database: Database, start: Callable[..., Worker]) -> None:
+    """Covers the counting, which needs no Redis server."""
+    transport, seen = MemoryTransport(), list[Measurement]()
+    receipts = [transport.add(TOPIC, entry()) for _ in range(5)]
+    transport.open("ledger", [TOPIC])
+    transport.read("ledger", "crashed", [TOPIC], 5, 0)
+    for receipt in receipts[:2]:
+        transport.delete(TOPIC, receipt)
+    drain(start(wallet(), transport, observer=seen.append), transport, deliveries=3)
+    claims = [m for m in seen if isinstance(m, Claimed)]
+    assert [sum(c.deliveries for c in claims), sum(c.missing for c in claims)] == [3, 2]
+    assert database.effects == 3
+
+
+def test_handler_duration_is_measured(database: Database, engine: sqlalchemy.Engine) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+
+    @consumer.on("credited")
+    def slow(event: Envelope, session: Session) -> None:
+        time.sleep(0.05)
+
+    processor = Processor(consumer, engine)
+    for number in (2, 1):
+        assert processor.process(deliveries(*[entry() for _ in range(number)], first=number)) == [APPLIED] * number
+        assert 0.05 * number <= processor.handler_seconds < 0.05 * number + 5
+
+
+def test_aborted_processor_begins_no_transaction(database: Database, engine: sqlalchemy.Engine) -> None:
+    processor = Processor(wallet(), engine)
+    processor.abort()
+    with pytest.raises(DatabaseUnavailable):
+        processor.process(deliveries(entry()))
+    assert database.processed == {}
+
+
+def test_cancel_request_to_an_unresponsive_server_times_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(transactions, "_CANCEL_SECONDS", 0.05)
+    done: list[str] = []
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        request: Any = SimpleNamespace(
+            start=lambda: done.append("start"), poll=lambda: PollingStatus.READING, socket=ours.fileno(),
+            finish=lambda: done.append("finish"),
+        )  # fmt: skip
+        began = time.monotonic()
+        transactions._cancel(request)
+    assert time.monotonic() - began >= 0.05
+    assert done == ["start", "finish"]
