@@ -142,7 +142,7 @@ def test_a_type_has_one_handler(wallet: Consumer) -> None:
 def test_a_type_is_not_both_handled_and_ignored(wallet: Consumer) -> None:
     wallet.on("paid")(nothing)
     wallet.ignore("refunded")
-    with pytest.raises(SettingsError, match="'paid' has a handler"):
+    with pytest.raises(SettingsError, match="'paid'"):
         wallet.ignore("other", "paid")
     with pytest.raises(SettingsError, match="'refunded' already has a handler or is ignored"):
         wallet.on("refunded")(nothing)

@@ -5,7 +5,7 @@ import logging
 
 import psycopg
 import sqlalchemy
-from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.postgresql.base import DatabaseWrapper
 from sqlalchemy.orm import Session
 
 
@@ -40,7 +40,7 @@ def test_sqlalchemy_dispatch_used_by_sessions() -> None:
 
 
 def test_django_run_on_commit_used_by_django_orm() -> None:
-    wrapper = BaseDatabaseWrapper({})
+    wrapper = DatabaseWrapper({})
     wrapper.in_atomic_block = True
     wrapper.on_commit(print)
     assert [entry[1] for entry in wrapper.run_on_commit] == [print]

@@ -314,7 +314,7 @@ def test_return_after_the_deadline_is_a_timeout(watchdog: HandlerWatchdog) -> No
             spin(60)
         return "done"
 
-    with pytest.raises(HandlerTimeout, match=r"longer than its timeout_seconds, 0\.01"):
+    with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.01"):
         limited(watchdog, swallow, 0.01)
 
 

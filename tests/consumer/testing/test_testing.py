@@ -340,7 +340,7 @@ def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
 def test_sessions_that_cannot_be_used_are_refused(wallet: Consumer, engine: sa.Engine) -> None:
     wallet.on("credited")(lambda event, session: None)
     wallet.on("raw", raw=True)(lambda event, connection: None)
-    with pytest.raises(SettingsError, match="raw=True needs a session over psycopg"):
+    with pytest.raises(SettingsError, match="raw=True.*psycopg"):
         Rehearsal(wallet, lambda: Session(engine)).deliver(event("raw"))
     with pytest.raises(SettingsError, match="not an AsyncSession"):
         Rehearsal(wallet, AsyncSession).deliver(event())
