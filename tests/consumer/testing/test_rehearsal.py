@@ -96,10 +96,10 @@ def rehearsed(parts: list[list[Event]]) -> Ended:
     return Ended(
         effects,
         sorted(event.payload for result in results for event in result.recorded),
-        {str(event_id): outcome for event_id, outcome in ledger.outcomes.items()},
+        {str(event_id): outcome for event_id, outcome in ledger.processed.outcomes.items()},
         Counter(letter.reason for result in results for letter in result.dead),
         Counter(wait.reason for wait in results[-1].waiting),
-        {(entity.type, entity.key): version for entity, version in ledger.versions.items()},
+        {(entity.type, entity.key): version for entity, version in ledger.versions.applied.items()},
     )
 
 
@@ -177,7 +177,7 @@ def scenario(name: str) -> list[Event]:
         *(pytest.param(f"random {n}", marks=pytest.mark.long) for n in range(2, 12)),
     ],
 )  # fmt: skip
-def test_kit_and_worker_come_to_the_same(name: str, database_url: str, redis_url: str, prefix: str) -> None:
+def test_rehearsal_matches_the_worker(name: str, database_url: str, redis_url: str, prefix: str) -> None:
     events = scenario(name)
     assert len(events) <= 16
     parts = [events, [*events[:3], event("any"), *events[-3:]]]  # some of it comes again
