@@ -16,6 +16,8 @@ from tests.support.waiting import eventually
 
 #: Copies of a server need the programs beside it.
 BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
+#: Runs a test on every installed PostgreSQL version. Other tests use the newest.
+every_version = pytest.mark.parametrize("binaries", sorted(BINARIES) or [""], indirect=True)
 
 
 def drained(relay: Relay) -> None:

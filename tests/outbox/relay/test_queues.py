@@ -21,7 +21,7 @@ GROUP, MAIL = "mailer", "queue/mail"
 
 
 @pytest.fixture
-def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
+def harness(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, own_valkey().url, "q:") as made:
         yield made
 
@@ -29,19 +29,19 @@ def bench(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterato
 class Site:
     """A relay that looks after everything in every round, and a pool of workers."""
 
-    def __init__(self, bench: RelayHarness) -> None:
-        self.bench, self.done = bench, Counter[str]()
-        self.transport = Router.from_url(bench.redis_url, prefix=bench.prefix, timeout_seconds=2)
+    def __init__(self, harness: RelayHarness) -> None:
+        self.harness, self.done = harness, Counter[str]()
+        self.transport = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=2)
         self.begin_anew()
 
     def begin_anew(self) -> None:
         """With another relay."""
-        self._relay = self.bench.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=3)
+        self._relay = self.harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=3)
 
     def record(self, number: int, **options: Any) -> list[str]:
         jobs = [Job(queue="mail", type="send", payload={"n": n}, **options) for n in range(number)]
-        with self.bench.db.transaction():
-            record(self.bench.db, *jobs)
+        with self.harness.db.transaction():
+            record(self.harness.db, *jobs)
         self.publish()
         return [str(job.id) for job in jobs]
 
@@ -63,15 +63,15 @@ class Site:
 
     @property
     def acked(self) -> Any:
-        return self.bench.one("SELECT acked FROM public.outbox_group WHERE name = %s AND stream = %s", GROUP, MAIL)
+        return self.harness.one("SELECT acked FROM public.outbox_group WHERE name = %s AND stream = %s", GROUP, MAIL)
 
     def key(self, end: str) -> str:
-        return f"{self.bench.key(MAIL)}:{end}"
+        return f"{self.harness.key(MAIL)}:{end}"
 
 
 @pytest.fixture
-def site(bench: RelayHarness) -> Iterator[Site]:
-    found = Site(bench)
+def site(harness: RelayHarness) -> Iterator[Site]:
+    found = Site(harness)
     found.transport.open(GROUP, [MAIL])
     yield found
     found.transport.close()
@@ -105,7 +105,7 @@ def test_after_a_flush_what_is_not_acknowledged_is_published_again(site: Site) -
     site.work(4)
     held = site.transport.read(GROUP, "dead", [MAIL], 2, 0)
     site.publish()
-    site.bench.redis.flushall()
+    site.harness.redis.flushall()
     site.publish()
     while site.work():
         pass
@@ -124,9 +124,9 @@ def test_a_deleted_key_is_mended_by_the_relay_and_every_job_is_done(site: Site, 
     site.work(2)
     held = [d.fields[b"id"].decode() for d in site.transport.read(GROUP, "dead", [MAIL], 2, 0)]
     key = site.key(end if end != "job" else f"job:{ids[7]}")
-    assert site.bench.redis.delete(key) == 1
+    assert site.harness.redis.delete(key) == 1
     for job_id in held:  # their process is dead
-        site.bench.redis.zadd(site.key("claims"), {job_id: 0}, xx=True)
+        site.harness.redis.zadd(site.key("claims"), {job_id: 0}, xx=True)
     for _ in range(4):
         site.work()
         site.publish()
@@ -136,9 +136,9 @@ def test_a_deleted_key_is_mended_by_the_relay_and_every_job_is_done(site: Site, 
     assert set(site.done) == set(ids[:14]) - unclaimed
     state = site.transport.inspect(MAIL)
     assert (state.missing, state.length) == (0, 2 + len(unclaimed))
-    before = site.bench.redis.info("commandstats")["cmdstat_rpush"]["calls"]
+    before = site.harness.redis.info("commandstats")["cmdstat_rpush"]["calls"]
     site.publish()
-    assert site.bench.redis.info("commandstats")["cmdstat_rpush"]["calls"] == before, (
+    assert site.harness.redis.info("commandstats")["cmdstat_rpush"]["calls"] == before, (
         "nothing is published again any more"
     )
 
@@ -146,7 +146,7 @@ def test_a_deleted_key_is_mended_by_the_relay_and_every_job_is_done(site: Site, 
 def test_a_restored_older_dump_is_brought_up_to_date(site: Site) -> None:
     ids = site.record(7)
     site.work(2)
-    redis = site.bench.redis
+    redis = site.harness.redis
     dump = {key: redis.dump(key) for key in redis.scan_iter(count=1000)}
     ids += site.record(5)
     site.work(6)
@@ -167,7 +167,7 @@ def test_an_outbox_that_went_back_publishes_again_what_it_does_not_know_to_be_do
     decide."""
     ids = site.record(9)
     site.work(5)
-    Store("public").open_epoch(site.bench.db, 2)
+    Store("public").epochs.open(site.harness.db, 2)
     site.begin_anew()
     site.publish()
     marker = site.transport.markers([MAIL])[MAIL]
@@ -181,11 +181,11 @@ def test_an_outbox_that_went_back_publishes_again_what_it_does_not_know_to_be_do
 
 
 def test_streams_and_queues_side_by_side(site: Site) -> None:
-    events = site.bench.write(3, topic="payments")
+    events = site.harness.write(3, topic="payments")
     jobs = site.record(3)
-    assert site.bench.ids("payments") == events
+    assert site.harness.ids("payments") == events
     assert site.work() == jobs
     assert site.transport.markers(["payments", MAIL]).keys() == {"payments", MAIL}
-    site.bench.redis.flushall()
+    site.harness.redis.flushall()
     site.publish()
-    assert site.bench.ids("payments") == events
+    assert site.harness.ids("payments") == events

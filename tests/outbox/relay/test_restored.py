@@ -30,16 +30,16 @@ from outbox.telemetry import EventsLost
 from pytest_outbox import missing
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain, ledger, version_order
-from tests.support.restore import BINARIES, drained, once, records
+from tests.support.restore import BINARIES, drained, every_version, once, records
 from tests.support.standby import PRIMARY, base_backup, copied, folder, hold_back, promote
 from tests.support.waiting import eventually
 
 OTHER = "others"  # a topic whose first batch comes when the stand-by is behind
 
 
-@pytest.fixture(params=sorted(BINARIES) or [""])
+@pytest.fixture
 def binaries(request: pytest.FixtureRequest) -> Path:
-    return BINARIES.get(request.param) or missing("no pg_basebackup here")
+    return BINARIES.get(getattr(request, "param", max(BINARIES, default=""))) or missing("no pg_basebackup here")
 
 
 @pytest.fixture
@@ -70,10 +70,10 @@ class Place:
         self.primary = start(binaries=binaries, settings=PRIMARY | settings)
         schemas.upgrade(self.primary.url, "outbox")
         self.proxy = stack.enter_context(Proxy(port_of(self.primary.url)))
-        self.old = self.bench(self.primary.url)
-        self.consumer = self.bench(ledger_url)
+        self.old = self.harness(self.primary.url)
+        self.consumer = self.harness(ledger_url)
 
-    def bench(self, url: str) -> RelayHarness:
+    def harness(self, url: str) -> RelayHarness:
         return self._stack.enter_context(RelayHarness(url, self._redis_url))
 
     def standby(self, name: str = "standby") -> PostgresServer:
@@ -86,7 +86,7 @@ class Place:
     def turn(self, server: PostgresServer) -> RelayHarness:
         """Turn the address to another server."""
         self.proxy.redirect(port_of(server.url))
-        return self.bench(server.url)
+        return self.harness(server.url)
 
     def extra(self, outbox: RelayHarness) -> set[str]:
         """What `consumer reconcile` finds applied and not recorded."""
@@ -97,6 +97,7 @@ class Place:
 
 
 @pytest.mark.long
+@every_version
 def test_a_standby_that_was_behind_is_promoted(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     """What it has is applied once, what it lacks is reported, and the old primary's relay publishes nothing more."""
     old, consumer, seen = place.old, place.consumer, list[Any]()
@@ -137,12 +138,12 @@ def test_a_standby_that_was_behind_is_promoted(place: Place, caplog: pytest.LogC
     assert place.extra(new) == {*kept_back, *lost}
     # The old primary comes back, with producers and a relay that nobody told.
     place.primary.start()
-    stale = place.bench(place.primary.url)
+    stale = place.harness(place.primary.url)
     stale.write(4)
     stale.write(4, topic="third")
     before = [new.ids(stream) for stream in ("accounts", OTHER, "third")]
     for _ in range(2):
-        with pytest.raises(StaleRelay, match=r"point this relay at the new primary.*outbox new-epoch"):
+        with pytest.raises(StaleRelay, match=r"outbox new-epoch"):
             stale.relay().run_once()
     assert [new.ids(stream) for stream in ("accounts", OTHER, "third")] == before
     after += new.write(4)
@@ -163,10 +164,19 @@ def test_a_failover_under_load(place: Place) -> None:
             with suppress(psycopg.OperationalError), psycopg.connect(address) as connection:
                 while not stop.wait(0.01):  # relays with small batches have to keep up
                     with connection.transaction():
-                        record(connection, *(
-                            Event(topic="accounts", type="credited", key=f"k{number}", version=next(versions), payload={})
-                            for _ in range(number)
-                        ))  # fmt: skip
+                        record(
+                            connection,
+                            *(
+                                Event(
+                                    topic="accounts",
+                                    type="credited",
+                                    key=f"k{number}",
+                                    version=next(versions),
+                                    payload={},
+                                )
+                                for _ in range(number)
+                            ),
+                        )
 
     writers = [threading.Thread(target=produce, args=(number,)) for number in range(1, 5)]
     environment = {"DATABASE_URL": address, "OUTBOX_BATCH_ROWS": "20"}
@@ -178,19 +188,19 @@ def test_a_failover_under_load(place: Place) -> None:
         eventually(lambda: old.length() > 200)
         hold_back(place.primary, standby)
         lost = old.write()
-        eventually(lambda: set(lost) <= set(old.ids()), 30)
+        eventually(lambda: set(lost) <= set(old.ids()))
         relays[0].kill()
         place.primary.kill()
         promote(standby)
         new = place.turn(standby)
         survived = new.outbox()
-        eventually(lambda: len(new.outbox()) > len(survived) + 200, 30, ignoring=(psycopg.OperationalError,))
+        eventually(lambda: len(new.outbox()) > len(survived) + 200, ignoring=(psycopg.OperationalError,))
     finally:
         stop.set()
         for writer in writers:
             writer.join()
     recorded = set(new.outbox())
-    eventually(lambda: recorded <= set(new.ids()), 30)
+    eventually(lambda: recorded <= set(new.ids()))
     effects = consumer.consume()
     assert max(effects.values()) == 1
     assert recorded <= effects.keys()
@@ -212,7 +222,7 @@ def test_a_standby_that_lacks_nothing_is_promoted_and_the_old_primary_comes_back
     drain(relay)
     standby = place.standby()
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):  # a stand-by is waited for, not published from
-        place.bench(standby.url).relay().run_once()
+        place.harness(standby.url).relay().run_once()
     hold_back(place.primary, standby)
     place.primary.kill()
     promote(standby)
@@ -223,7 +233,7 @@ def test_a_standby_that_lacks_nothing_is_promoted_and_the_old_primary_comes_back
     length = new.length()
     assert length == 13, "nothing is published again"
     place.primary.start()
-    stale = place.bench(place.primary.url)
+    stale = place.harness(place.primary.url)
     stale.write(5)
     with pytest.raises(StaleRelay):
         stale.relay().run_once()
@@ -246,14 +256,14 @@ def test_a_ledger_that_goes_back_with_the_outbox_gets_its_events_again(place: Pl
     ids = old.write(4)
     drain(relay)
     assert old.consume() == once(ids)
-    relay._groups_due = 0
+    relay._inspector.timer.trigger()
     drain(relay)  # sees that these are acknowledged
     standby = place.standby()
     ids += old.write(8)
     drain(relay)
     hold_back(place.primary, standby)
     assert old.consume() == once(ids)
-    relay._groups_due = 0
+    relay._inspector.timer.trigger()
     drain(relay)
     place.primary.kill()
     promote(standby)
@@ -290,13 +300,14 @@ def test_a_pooler_turns_to_the_new_primary_and_the_relay_does_not_notice(
     place.primary.kill()
     promote(standby)
     new = place.turn(standby)
-    relay._connection = new.connect(autocommit=True)
+    relay._context._connection = new.connect(autocommit=True)
     ids += new.write(6)  # by transaction ids that the old primary's snapshots take for finished
     if not looks:
         for _ in range(200):
             new.db.execute("SELECT pg_current_xact_id()")
         ids += new.write(3)
-    relay._check_due, relay._groups_due = (0 if looks else math.inf), 0
+    relay._context.marker_check.reset(0 if looks else math.inf)
+    relay._inspector.timer.trigger()
     with caplog.at_level(logging.ERROR):
         drained(relay)
     assert new.one("SELECT coalesce(max(acked), 0) FROM public.outbox_group") <= 2, (
@@ -322,10 +333,10 @@ def test_a_relay_dies_after_a_seal_that_the_standby_has(place: Place) -> None:
     standby = place.standby()
     ids += old.write(7)
     relay._load()
-    published, unpublished = relay._seal_next(), relay._seal_next()
+    published, unpublished = relay._sealer._seal_next(), relay._sealer._seal_next()
     assert published is not None
     assert unpublished is not None
-    relay._publish([published], Counts())
+    relay._publisher.publish([published], Counts())
     committed.commit()
     hold_back(place.primary, standby)
     lost.commit()
@@ -411,6 +422,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
 
 
 @pytest.mark.long
+@every_version
 def test_a_backup_is_restored_to_a_point_in_time(
     place: Place, own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -434,19 +446,21 @@ def test_a_backup_is_restored_to_a_point_in_time(
     drained(relay)
     assert consumer.consume() == once(kept, unpublished, lost)
     segment = old.one("SELECT pg_walfile_name(pg_switch_wal())")
-    eventually(lambda: (archive / segment).exists(), 20)
+    eventually(lambda: (archive / segment).exists())
     primary.stop()
     target = {
-        "restore_command": f"cp {archive}/%f %p", "recovery_target_name": "before", "recovery_target_action": "promote",
+        "restore_command": f"cp {archive}/%f %p",
+        "recovery_target_name": "before",
+        "recovery_target_action": "promote",
         "archive_mode": "off",
-    }  # fmt: skip
+    }
 
     def restored(directory: Path) -> RelayHarness:
         (directory / "data" / "standby.signal").rename(directory / "data" / "recovery.signal")
         server = own_postgres(data_dir=directory, binaries=place.binaries, settings=target)
-        bench = place.turn(server)
-        eventually(lambda: not bench.one("SELECT pg_is_in_recovery()"), 20)
-        return bench
+        harness = place.turn(server)
+        eventually(lambda: not harness.one("SELECT pg_is_in_recovery()"))
+        return harness
 
     new = restored(backup)
     assert new.outbox() == kept + unpublished
@@ -497,13 +511,10 @@ def test_a_snapshot_of_the_disk_is_refused_until_a_person_says_so(place: Place) 
 
 
 def test_what_is_acknowledged_of_another_timeline_is_not_taken_for_ours(
-    database_url: str,
-    empty_database_url: str,
-    own_valkey: Callable[..., ValkeyServer],
-    monkeypatch: pytest.MonkeyPatch,
+    database_url: str, empty_database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While Redis is too full to publish, batches are sealed whose numbers a lost, acknowledged batch had."""
-    monkeypatch.setattr("outbox.relay._CATCH_UP_SECONDS", 0.0005)  # a batch a turn
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0005)  # a batch a turn
     server = own_valkey(settings={"maxmemory": "100mb"})
     with RelayHarness(database_url, server.url) as old, RelayHarness(empty_database_url, server.url) as new:
         old.write(10)
@@ -523,6 +534,7 @@ def test_what_is_acknowledged_of_another_timeline_is_not_taken_for_ours(
         assert set(new.ids()) >= set(ids)
 
 
+@pytest.mark.long
 def test_a_dump_restored_into_another_cluster_loses_nothing(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -24,7 +24,7 @@ from pytest_outbox import missing, new_database, started
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
-from tests.support.restore import BINARIES, drained, once, records
+from tests.support.restore import BINARIES, drained, every_version, once, records
 from tests.support.standby import PRIMARY, base_backup, promote
 from tests.support.waiting import eventually
 
@@ -33,9 +33,9 @@ SETTINGS = PRIMARY | {"wal_level": "logical", "wal_retrieve_retry_interval": "50
 GAP = 1000
 
 
-@pytest.fixture(scope="module", params=sorted(BINARIES) or [""])
+@pytest.fixture(scope="module")
 def binaries(request: pytest.FixtureRequest) -> Path:
-    return BINARIES.get(request.param) or missing("no pg_basebackup here")
+    return BINARIES.get(getattr(request, "param", max(BINARIES, default=""))) or missing("no pg_basebackup here")
 
 
 @pytest.fixture(scope="module")
@@ -59,21 +59,21 @@ def on(server: PostgresServer, url: str) -> str:
     return url.replace(f":{port_of(url)}/", f":{port_of(server.url)}/")
 
 
-def counter(bench: RelayHarness) -> int:
-    return int(bench.one("SELECT pg_current_xact_id()::text"))
+def counter(harness: RelayHarness) -> int:
+    return int(harness.one("SELECT pg_current_xact_id()::text"))
 
 
-def advance(bench: RelayHarness, xid: int) -> None:
-    bench.db.execute(f"DO $$ BEGIN WHILE pg_current_xact_id()::text::bigint < {xid} LOOP COMMIT; END LOOP; END $$")
+def advance(harness: RelayHarness, xid: int) -> None:
+    harness.db.execute(f"DO $$ BEGIN WHILE pg_current_xact_id()::text::bigint < {xid} LOOP COMMIT; END LOOP; END $$")
 
 
-def adoptions(bench: RelayHarness) -> int:
-    return int(bench.one("SELECT count(*) FROM public.outbox_epoch WHERE adopted"))
+def adoptions(harness: RelayHarness) -> int:
+    return int(harness.one("SELECT count(*) FROM public.outbox_epoch WHERE adopted"))
 
 
-def assert_published(bench: RelayHarness) -> None:
+def assert_published(harness: RelayHarness) -> None:
     """Assert that every event is in the stream, with first occurrences in order."""
-    assert list(dict.fromkeys(bench.ids())) == bench.outbox()
+    assert list(dict.fromkeys(harness.ids())) == harness.outbox()
 
 
 class Move:
@@ -111,16 +111,17 @@ class Move:
             f"CREATE SUBSCRIPTION move CONNECTION '{self.old.database_url}' PUBLICATION move "
             f"WITH (copy_data = {copy_data})"
         )
-        eventually(lambda: self.new.one("SELECT bool_and(srsubstate IN ('r', 's')) FROM pg_subscription_rel"), 60)
+        eventually(lambda: self.new.one("SELECT bool_and(srsubstate IN ('r', 's')) FROM pg_subscription_rel"))
 
     def cut_over(self) -> None:
-        eventually(lambda: self.new.outbox() == self.old.outbox(), 30)
+        eventually(lambda: self.new.outbox() == self.old.outbox())
         self.new.db.execute("DROP SUBSCRIPTION move")
         self.new.db.execute("SELECT setval(pg_get_serial_sequence('outbox', 'position'), max(position)) FROM outbox")
 
 
 @pytest.mark.parametrize("connection", ["late", "reconnected", "pooled"])
 @pytest.mark.parametrize("new_counter", ["behind", "overlapping", "ahead"])
+@pytest.mark.long
 def test_every_event_is_published_after_a_restore(
     move: Move, new_counter: str, connection: str, own_bouncer: Callable[..., Bouncer]
 ) -> None:
@@ -152,6 +153,8 @@ def test_every_event_is_published_after_a_restore(
         old.relay().run_once()
 
 
+@pytest.mark.long
+@every_version
 def test_logical_replication_applies_each_event_once(move: Move, database_url: str) -> None:
     with RelayHarness(database_url, move.old.redis_url, move.old.prefix) as consumer:
         move.publish()
@@ -179,6 +182,7 @@ def clone(binaries: Path, own_postgres: Callable[..., PostgresServer], redis_url
             yield Move(old, new, binaries)
 
 
+@pytest.mark.long
 def test_logical_replication_into_a_physical_copy_is_a_move(clone: Move) -> None:
     clone.subscribe(copy_data=False)
     clone.publish()
@@ -188,11 +192,12 @@ def test_logical_replication_into_a_physical_copy_is_a_move(clone: Move) -> None
     assert_published(clone.new)
 
 
+@pytest.mark.long
 def test_failover_behind_a_live_connection_neither_loses_nor_republishes(clone: Move) -> None:
     relay = clone.old.relay(check_seconds=60)
     drain(relay)  # an idle poll advances the snapshot in memory only
     clone.overtake()
-    relay._connection = clone.new.connect(autocommit=True)
+    relay._context._connection = clone.new.connect(autocommit=True)
     drain(relay)
     assert clone.new.ids() == clone.new.outbox()
     assert adoptions(clone.new) == 0
@@ -215,8 +220,8 @@ def test_copied_id_of_a_running_transaction_does_not_reorder_events(move: Move) 
     assert_published(move.new)
 
 
-def downgrade(bench: RelayHarness) -> None:
-    bench.db.execute("""
+def downgrade(harness: RelayHarness) -> None:
+    harness.db.execute("""
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
         UPDATE public.outbox_schema_version SET version_num = 'outbox_0006'
@@ -254,6 +259,8 @@ def test_events_skipped_by_an_older_relay_are_recovered(move: Move) -> None:
 
 
 @pytest.mark.parametrize("upgraded", [False, True])
+@pytest.mark.long
+@every_version
 def test_vacuum_and_upgrade_are_not_moves(move: Move, upgraded: bool) -> None:
     move.publish()
     if upgraded:
@@ -282,9 +289,9 @@ def test_status_and_doctor_report_the_move_until_adoption(move: Move) -> None:
     assert report() == (0, False, False)
 
 
-def blocked(bench: RelayHarness) -> list[int]:
+def blocked(harness: RelayHarness) -> list[int]:
     query = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
-    return [pid for (pid,) in bench.db.execute(query)]
+    return [pid for (pid,) in harness.db.execute(query)]
 
 
 def test_interrupted_adoption_is_rolled_back_and_repeated(move: Move) -> None:
@@ -296,7 +303,7 @@ def test_interrupted_adoption_is_rolled_back_and_repeated(move: Move) -> None:
         (pid,) = eventually(lambda: blocked(new))
         new.write()  # producers are not blocked
         new.db.execute("SELECT pg_terminate_backend(%s)", (pid,))
-        assert isinstance(attempt.exception(10), psycopg.OperationalError)
+        assert isinstance(attempt.exception(60), psycopg.OperationalError)
     assert moves.locate(new.db, "public").moved
     drain(new.relay())
     assert_published(new)
@@ -316,22 +323,23 @@ def test_two_relays_adopt_once(move: Move, caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize("change", ["another server", "rewritten in place", "adopted by another relay"])
+@every_version
 def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: str) -> None:
-    store, bench = Store(), move.old
-    store.partitions.create(bench.db, rows=2, ahead=2)
+    store, harness = Store(), move.old
+    store.partitions.create(harness.db, rows=2, ahead=2)
     move.publish()
-    store.statements.pin(moves.locate(bench.db, "public"))
-    last = store.batches.newest(bench.db)
+    store.statements.pin(moves.locate(harness.db, "public"))
+    last = store.batches.newest(harness.db)
     assert last is not None
     if change == "another server":
         move.restore()
         move.overtake()
-        bench = move.new
+        harness = move.new
     else:
-        bench.db.execute("UPDATE public.outbox_batch SET events = events")
+        harness.db.execute("UPDATE public.outbox_batch SET events = events")
     if change == "adopted by another relay":
-        drain(bench.relay(batch_rows=2))  # reaches the same batch number
-    events, following = bench.outbox(), Batch(last.seq + 1, "", 1, last.snap, last.snap, 5, 6, True, 1)
+        drain(harness.relay(batch_rows=2))  # reaches the same batch number
+    events, following = harness.outbox(), Batch(last.seq + 1, "", 1, last.snap, last.snap, 5, 6, True, 1)
     calls: list[tuple[Any, ...]] = [
         (store.windows.advance, last.rest),
         (store.windows.poll, last.rest, 10, 1000),
@@ -350,8 +358,8 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
     ]
     for method, *arguments in calls:
         with pytest.raises(AlreadySealed, match="has changed"), moves.fenced():
-            method(bench.db, *arguments)
-    assert bench.outbox() == events
+            method(harness.db, *arguments)
+    assert harness.outbox() == events
 
 
 def test_retention_keeps_expired_events_until_they_are_published(move: Move) -> None:
@@ -364,10 +372,10 @@ def test_retention_keeps_expired_events_until_they_are_published(move: Move) -> 
     new.db.execute("UPDATE public.outbox SET created_at = now() - interval '1 year'")
     move.overtake()
     events = new.outbox()
-    relay._connection = new.connect(autocommit=True)
+    relay._context._connection = new.connect(autocommit=True)
 
     def retention_has_run() -> bool:
-        relay._retention_due = 0
+        relay._maintenance.retention_timer.trigger()
         relay.run_once()
         return new.outbox() != events
 

@@ -1,0 +1,21 @@
+"""The relay seals outbox batches in PostgreSQL and publishes them to their streams.
+
+Both steps tolerate a crash between any two statements. Any number of relays may run: one that loses the race for a
+batch number stands by and retries later.
+
+* `loop`: `Relay`, which runs the other components in order.
+* `sealer`, `publisher`: sealing and publishing new events.
+* `catch_up`: republishing to streams that are behind.
+* `epochs`, `lost_events`: failovers, restores and moves.
+* `backpressure`: pausing and resuming streams.
+* `inspection`, `trimming`: recording group progress and trimming streams.
+* `maintenance`, `retention`: creating partitions and removing expired events.
+* `context`, `streams`, `failures`: shared connections and cached stream state.
+"""
+
+from outbox.relay.context import Counts
+from outbox.relay.loop import Relay, is_retryable
+
+__all__ = ["Counts", "Relay"]
+
+_worth_retrying = is_retryable  # TRANSITION: use outbox.relay.loop.is_retryable

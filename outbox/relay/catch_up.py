@@ -1,0 +1,205 @@
+"""Bring streams that are behind up to the newest batch.
+
+A stream is *behind* if it is new, or after a restart, failure, flush, restore, replay or publication by another relay.
+All these cases are handled by publishing from the stream's marker up to the newest batch. This also covers batches that
+were sealed but never published. Consumers deduplicate by event ID.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from outbox.envelope import wire
+from outbox.errors import TooLarge, TransportError, TransportUnavailable
+from outbox.relay.backpressure import Backpressure
+from outbox.relay.context import Counts, RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.failures import StreamFailures
+from outbox.relay.lost_events import LostEventReporter
+from outbox.relay.sealer import group_by_stream
+from outbox.relay.streams import Stream, Streams
+from outbox.store import Connection
+from outbox.telemetry import Published, StreamBehind
+from outbox.transport import Marker, Part
+from outbox.transport.base import topic_of
+
+_log = logging.getLogger("outbox.relay")
+
+#: Backoff after a batch that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
+_BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10, 60.0
+
+
+class CatchUp:
+    """Checks stream markers and republishes sealed batches."""
+
+    def __init__(
+        self,
+        context: RelayContext,
+        streams: Streams,
+        epochs: EpochTracker,
+        backpressure: Backpressure,
+        failures: StreamFailures,
+    ) -> None:
+        self._context = context
+        self._streams = streams
+        self._epochs = epochs
+        self._backpressure = backpressure
+        self._failures = failures
+        self._lost_events = LostEventReporter(context, streams, failures)
+
+    def check_markers(self, counts: Counts) -> None:
+        """Check every stream's marker and catch up the streams that are behind."""
+        if not self._streams:
+            return
+        markers = self._epochs.check_owners(self._context.transport.markers(list(self._streams)))
+        self._epochs.verify({name: found for name, found in markers.items() if isinstance(found, Marker)})
+        until = self._context.slice_deadline()
+        for name, found in markers.items():
+            stream = self._streams[name]
+            if isinstance(found, TransportError):
+                stream.current = False
+                self._failures.record(name, found)
+                if isinstance(found, TransportUnavailable):
+                    raise found
+                continue
+            current = found is not None and (found.seq, found.token) == (stream.seq, stream.token)
+            if found is None and 0 < stream.seq <= stream.needed:
+                current = True  # every group had acknowledged the lost entries
+            behind = not current or (found is not None and found.epoch != self._epochs.current)
+            stream.current = not behind and not stream.paused
+            stream.marker = found if current or stream.paused else stream.marker
+            failed_marker, retry_at = stream.backoff
+            if stream.paused or not behind or (found == failed_marker and time.monotonic() < retry_at):
+                continue
+            if time.monotonic() >= until or self._context.stopping.is_set():
+                stream.current = False
+                self._context.marker_check.trigger()
+                continue
+            self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
+            self.republish(name, stream, found, counts)
+
+    def republish(
+        self, name: str, stream: Stream, found: Marker | None, counts: Counts, after: int | None = None
+    ) -> None:
+        """Publish a stream's batches from its marker, or from `after`, up to the newest.
+
+        On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
+        data again.
+        """
+        connection, started, repaired = self._context.connect(), time.monotonic(), 0
+        until = self._context.slice_deadline()
+        stream.current = False  # prevents new batches from being published after a gap
+        if after is None:
+            after = self._resume_after(connection, name, found)
+        self._context.observe(StreamBehind(name, after))
+        while True:
+            batches = self._context.store.batches.of_stream(connection, name, after, 32)
+            if not batches:
+                break
+            for batch, share in batches:
+                began = time.monotonic()
+                rows = self._context.store.windows.read_batch(connection, batch, topic_of(name))
+                rows = group_by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
+                marker = self._epochs.marker(batch)
+                part = self._epochs.part(share, found, marker, wire(rows, marker.label))
+                (reply,) = self._context.transport.publish([part])
+                self._context.heartbeat.step()
+                if reply != marker:
+                    reply = self._epochs.check_owners({name: reply})[name]
+                if isinstance(reply, TransportError):
+                    stream.current = False
+                    self._failures.record(name, reply)
+                    if isinstance(reply, TransportUnavailable):
+                        raise reply
+                    if isinstance(reply, TooLarge):
+                        now = time.monotonic()
+                        stream.backoff = found, now + min(_BACKOFF_FACTOR * (now - began), _MAX_BACKOFF_SECONDS)
+                    return
+                if reply != marker:
+                    found = reply
+                    after = self._resume_after(connection, name, found)
+                    break
+                found, after = marker, batch.seq
+                stream.marker = marker
+                repaired += len(rows)
+                self._backpressure.count(part)
+                if len(rows) != share.events:
+                    self._log_missing_rows(name, batch.seq, share.events - len(rows))
+                self._context.observe(Published(name, batch.seq, len(rows), True, time.monotonic() - started))
+                self._backpressure.check_length(connection, name)
+                if time.monotonic() >= until or stream.paused or self._context.stopping.is_set():
+                    # Yield to the other streams and continue in the next iteration.
+                    self._context.marker_check.trigger()
+                    counts.repaired += repaired
+                    return
+        counts.repaired += repaired
+        if found is not None and found.seq > stream.seq:  # another relay sealed and published meanwhile
+            stream.seq, stream.token = found.seq, found.token
+        newest = Marker(self._epochs.current, stream.seq, stream.token)
+        if found is not None and found != newest:  # nothing is left to publish, but the marker is outdated
+            (reply,) = self._context.transport.publish([Part(name, found, newest, [])])
+            if reply != newest:
+                return
+            found = newest
+        stream.marker = found
+        stream.current = True
+        self._failures.clear(name)
+        if repaired:
+            _log.info(
+                "stream %s caught up to batch %d: published %d delayed or repeated events",
+                name,
+                after,
+                repaired,
+                extra={"action": "stream_repaired", "stream": name, "events": repaired},
+            )
+
+    def _resume_after(self, connection: Connection, name: str, found: Marker | None) -> int:
+        """Return the batch after which to republish a stream whose marker is `found`.
+
+        A stream without a marker has lost everything. A stream from an earlier epoch may contain events that PostgreSQL
+        lost, or acknowledged events whose ledger rows were reverted with the outbox. In both cases, skip the batches
+        that the outbox records as acknowledged by every group: that record was written after the effects, so it cannot
+        have survived without them.
+
+        Raises:
+            StaleRelay: See `EpochTracker.verify`.
+        """
+        if found is None:
+            self._streams.load_groups(connection)
+            return self._streams[name].needed
+        self._epochs.verify({name: found})
+        stream = self._streams[name]
+        if not self._epochs.is_known(connection, name, found):
+            self._lost_events.report(connection, name, found)
+        elif found.epoch == self._epochs.current or not stream.acked:
+            return max(found.seq, stream.needed)
+        return stream.needed
+
+    def replace_missing(self, name: str, stream: Stream, missing: int, counts: Counts) -> None:
+        """Republish unacknowledged events after entries were deleted outside the relay."""
+        _log.error(
+            "%d entries were removed from stream %s outside the relay (XDEL, XTRIM, MAXLEN or eviction); "
+            "republishing unacknowledged events",
+            missing,
+            name,
+            extra={"action": "entries_missing", "stream": name, "missing": missing},
+        )
+        # Read the marker again: another relay or data loss may have changed it.
+        found = self._epochs.check_owners(self._context.transport.markers([name]))[name]
+        if not isinstance(found, Marker):
+            return
+        self._streams.load_groups(self._context.connect())  # include the groups just discovered
+        if stream.needed < found.seq:
+            self.republish(name, stream, found, counts, after=stream.needed)  # the first batch resets the missing count
+        else:
+            self._context.transport.publish([Part(name, found, found, [])])  # all acknowledged: only reset the count
+
+    def _log_missing_rows(self, name: str, seq: int, rows: int) -> None:
+        _log.error(
+            "batch %d of stream %s is missing %d sealed events; check for other clients that delete outbox rows",
+            seq,
+            name,
+            rows,
+            extra={"action": "rows_missing", "stream": name, "batch": seq, "rows": rows},
+        )

@@ -1,0 +1,89 @@
+"""The resources and counters that the relay's components share."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass
+
+from outbox.errors import SettingsError
+from outbox.postgres import schema as schemas
+from outbox.retry import Stop
+from outbox.scheduler import Timer
+from outbox.settings import RelaySettings
+from outbox.store import Connection, Store
+from outbox.telemetry import Observer, guarded
+from outbox.telemetry.health import Heartbeat
+from outbox.transport import Router, Transport
+from outbox.transport.base import Wait
+
+#: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
+_TIME_SLICE_SECONDS = 0.25
+
+
+@dataclass(slots=True)
+class Counts:
+    """The result of one relay iteration.
+
+    Attributes:
+        sealed: Events sealed into batches.
+        published: Events published for the first time.
+        repaired: Events published during catch-up.
+        behind: Streams that are still behind.
+        standing_by: Another relay is active.
+    """
+
+    sealed: int = 0
+    published: int = 0
+    repaired: int = 0
+    behind: int = 0
+    standing_by: bool = False
+
+
+class RelayContext:
+    """A relay's settings, connections and signals.
+
+    Attributes:
+        marker_check: When stream markers are next checked. Any component that finds a stream behind triggers it.
+    """
+
+    def __init__(self, settings: RelaySettings, transport: Transport | None, observer: Observer | None) -> None:
+        self.settings = settings
+        self.transport: Transport = transport or Router.from_url(
+            settings.redis_url.get_secret_value(),
+            prefix=settings.key_prefix,
+            timeout_seconds=settings.redis_timeout_seconds,
+            wait=Wait(settings.wait_replicas, settings.wait_aof, settings.wait_timeout_seconds),
+        )
+        self.observe = guarded(observer)
+        self.store = Store(settings.schema_name)
+        self.stopping = Stop()
+        self.heartbeat = Heartbeat()
+        self.marker_check = Timer()
+        self._connection: Connection | None = None
+        self._process_id = 0  # the process that opened the connection
+
+    def slice_deadline(self) -> float:
+        """Return the monotonic time at which a time slice that starts now ends."""
+        return time.monotonic() + _TIME_SLICE_SECONDS
+
+    def connect(self) -> Connection:
+        """Return the PostgreSQL connection, opening it if necessary."""
+        if self._connection is not None and self._process_id != os.getpid():
+            self._connection = None  # belongs to the parent process
+            raise SettingsError("a Relay that connected before a fork cannot be used after it; create one per process")
+        if self._connection is None or self._connection.closed:
+            self._connection = schemas.connect(
+                self.settings.database_url.get_secret_value(), self.store.application, "direct", autocommit=True
+            )
+            self._process_id = os.getpid()
+            if self._connection.prepare_threshold is not None:
+                self.store.windows.force_generic_plans(self._connection)
+            schemas.check_revision(self._connection, "outbox", self.settings.schema_name)
+        return self._connection
+
+    def disconnect(self) -> None:
+        """Close the PostgreSQL connection, unless it belongs to the parent process."""
+        if self._connection is not None and self._process_id == os.getpid():
+            self._connection.close()
+        self._connection = None

@@ -1,0 +1,44 @@
+"""Track the streams that the relay cannot publish to."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection
+
+from outbox.errors import TransportError
+from outbox.relay.context import RelayContext
+from outbox.telemetry import StreamFailed
+
+_log = logging.getLogger("outbox.relay")
+
+#: Interval between repeated warnings about a failing stream.
+_REMIND_SECONDS = 30.0
+
+
+class StreamFailures:
+    """The current error of each failing stream."""
+
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self.codes: dict[str, str] = {}  # error code per failing stream
+        self._logged_at: dict[str, float] = {}  # when each failure was last logged
+
+    def record(self, name: str, error: TransportError) -> None:
+        """Record a failure. An unchanged error is logged once per `_REMIND_SECONDS`."""
+        now = time.monotonic()
+        if self.codes.get(name) != error.code or now - self._logged_at.get(name, 0.0) >= _REMIND_SECONDS:
+            self._logged_at[name] = now
+            _log.warning(
+                "cannot publish to stream %s: %s", name, error, extra={"action": "stream_failed", "stream": name}
+            )
+        self.codes[name] = error.code
+        self._context.observe(StreamFailed(name, error.code))
+
+    def clear(self, name: str) -> None:
+        """Record that a stream has recovered."""
+        self.codes.pop(name, None)
+
+    def retain(self, names: Collection[str]) -> None:
+        """Discard the failures of all other streams."""
+        self.codes = {name: code for name, code in self.codes.items() if name in names}

@@ -1,0 +1,86 @@
+"""Create outbox partitions and apply retention.
+
+Each task resets its timer before it starts, so a task that keeps failing does not fail every relay iteration.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import psycopg
+
+from outbox.relay.context import RelayContext
+from outbox.relay.retention import drop_old
+from outbox.relay.sealer import Sealer
+from outbox.relay.streams import Streams
+from outbox.scheduler import Timer
+from outbox.store import Connection
+from outbox.text.formatting import one_line
+
+_log = logging.getLogger("outbox.relay")
+
+_PARTITION_SECONDS = 5.0
+_RETENTION_SECONDS = 60.0
+#: Retry interval when the role lacks the privileges for a task.
+_DENIED_RETRY_SECONDS = 600.0
+
+
+class OutboxMaintenance:
+    """Periodic work on the outbox tables."""
+
+    def __init__(self, context: RelayContext, streams: Streams, sealer: Sealer) -> None:
+        self._context = context
+        self._streams = streams
+        self._sealer = sealer
+        self.partition_timer = Timer()
+        self.retention_timer = Timer()
+
+    def create_partitions(self, connection: Connection) -> None:
+        """Create partitions ahead of the newest event."""
+        self.partition_timer.reset(_PARTITION_SECONDS)
+        try:
+            created = self._context.store.partitions.create(
+                connection, self._context.settings.partition_rows, self._context.settings.partitions_ahead
+            )
+            if created:
+                _log.info("created %d outbox partitions", created, extra={"action": "partitions_made"})
+        except psycopg.errors.InsufficientPrivilege as error:
+            self.partition_timer.reset(_DENIED_RETRY_SECONDS)
+            _log.warning(
+                "cannot create outbox partitions, so events are stored in the default partition: %s",
+                one_line(error),
+                extra={"action": "partitions_denied"},
+            )
+
+    def apply_retention(self) -> None:
+        """Apply `outbox.relay.retention` up to the batch that every stream has and every group has acknowledged."""
+        self.retention_timer.reset(_RETENTION_SECONDS)
+        connection = self._context.connect()
+        seq = min((stream.settled for stream in self._streams.values()), default=float("inf"))
+        if seq >= self._sealer.seq:
+            settled, before = self._sealer.window, self._sealer.seq
+        elif batch := self._context.store.batches.up_to(connection, int(seq)):
+            settled, before = batch.rest, batch.seq
+        else:
+            return
+        try:
+            dropped = drop_old(
+                self._context.store, connection, settled, before, self._context.settings.retention_seconds
+            )
+        except psycopg.errors.InsufficientPrivilege as error:
+            self.retention_timer.reset(_DENIED_RETRY_SECONDS)
+            _log.warning(
+                "cannot remove events older than OUTBOX_RETENTION_SECONDS: %s",
+                one_line(error),
+                extra={"action": "retention_denied"},
+            )
+            return
+        if dropped.partitions or dropped.rows or dropped.batches:
+            self.retention_timer.trigger()  # there may be more
+            _log.info(
+                "retention removed partitions (%s), %d rows of the default partition and %d batches",
+                ", ".join(dropped.partitions) or "none",
+                dropped.rows,
+                dropped.batches,
+                extra={"action": "dropped_old", "partitions": len(dropped.partitions)},
+            )

@@ -1,0 +1,96 @@
+"""Publish newly sealed batches.
+
+This runs while the sealing thread uses the PostgreSQL connection, so it must not query the database.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+
+from outbox.errors import TransportError, TransportUnavailable
+from outbox.relay.backpressure import Backpressure
+from outbox.relay.context import Counts, RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.failures import StreamFailures
+from outbox.relay.sealer import EncodedBatch
+from outbox.relay.streams import Stream, Streams
+from outbox.telemetry import Published
+from outbox.transport import Marker, Part
+
+_log = logging.getLogger("outbox.relay")
+
+
+class Publisher:
+    """Publishes to streams whose marker has the expected value (compare-and-set)."""
+
+    def __init__(
+        self,
+        context: RelayContext,
+        streams: Streams,
+        epochs: EpochTracker,
+        backpressure: Backpressure,
+        failures: StreamFailures,
+    ) -> None:
+        self._context = context
+        self._streams = streams
+        self._epochs = epochs
+        self._backpressure = backpressure
+        self._failures = failures
+        self._has_published = False
+
+    def publish(self, sealed: Sequence[EncodedBatch], counts: Counts) -> None:
+        """Publish newly sealed batches to the streams that are up to date. Other streams catch up later.
+
+        The batches are pipelined in one round trip. Each expects its predecessor's marker, so it is rejected if the
+        predecessor failed.
+
+        Raises:
+            TransportUnavailable: Redis is unavailable for every stream, so sealing should stop.
+        """
+        parts: list[Part] = []
+        expected: dict[str, Marker] = {}
+        started = time.monotonic()
+        for encoded in sealed:
+            marker = self._epochs.marker(encoded.batch)
+            for share, runs in encoded.parts:
+                stream = self._streams.setdefault(share.stream, Stream(current=True))
+                if stream.current:
+                    parts.append(self._epochs.part(share, expected.get(share.stream, stream.marker), marker, runs))
+                    expected[share.stream] = marker
+                stream.seq, stream.token = marker.seq, marker.token
+        try:
+            replies = self._context.transport.publish(parts) if parts else []
+        except TransportError:
+            for part in parts:
+                self._streams[part.stream].current = False
+            raise
+        unavailable: dict[str, TransportUnavailable] = {}
+        for part, reply in zip(parts, replies, strict=True):
+            stream = self._streams[part.stream]
+            if reply == part.marker:
+                stream.marker = reply
+                self._failures.clear(part.stream)
+                self._backpressure.count(part)
+                counts.published += part.events
+                if not self._has_published:  # log only the first success
+                    self._has_published = True
+                    _log.info(
+                        "published the first %d events since startup to stream %s",
+                        part.events,
+                        part.stream,
+                        extra={"action": "first_published", "stream": part.stream, "events": part.events},
+                    )
+                self._context.observe(
+                    Published(part.stream, part.marker.seq, part.events, False, time.monotonic() - started)
+                )
+                continue
+            stream.current = False
+            self._context.marker_check.trigger()
+            if isinstance(reply, TransportError):
+                self._failures.record(part.stream, reply)
+                if isinstance(reply, TransportUnavailable):
+                    unavailable[part.stream] = reply
+        if expected and unavailable.keys() == expected.keys():
+            raise next(iter(unavailable.values()))

@@ -1,0 +1,103 @@
+"""Read new events and seal them into immutable batches.
+
+A batch is committed in PostgreSQL before it is published, so it can always be published again with the same content.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from outbox.envelope import Run, wire
+from outbox.relay.context import RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
+from outbox.telemetry import Sealed
+from outbox.transport.base import stream_of, topic_of
+
+#: Maximum events per batch across all streams.
+_MAX_BATCH_ROWS = 10_000
+
+
+@dataclass(slots=True)
+class EncodedBatch:
+    """A sealed batch with its encoded events for each stream."""
+
+    batch: Batch
+    parts: list[tuple[StreamPart, Sequence[Run]]]
+
+
+class Sealer:
+    """Owns the read cursor (`window`) and the number of the newest batch (`seq`)."""
+
+    def __init__(self, context: RelayContext, epochs: EpochTracker) -> None:
+        self._context = context
+        self._epochs = epochs
+        self.seq = 0
+        self.window = Window(BEGINNING, BEGINNING, 0, False)
+        self._batch_rows = context.settings.batch_rows  # row limit of the next batch
+
+    def load(self, connection: Connection) -> None:
+        """Continue after the newest sealed batch."""
+        newest = self._context.store.batches.newest(connection)
+        self.seq = newest.seq if newest else 0
+        self.window = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
+
+    def seal(self, limit: int) -> list[EncodedBatch]:
+        """Seal up to `limit` batches of new events."""
+        sealed: list[EncodedBatch] = []
+        while len(sealed) < limit and (following := self._seal_next()) is not None:
+            sealed.append(following)
+        return sealed
+
+    def _seal_next(self) -> EncodedBatch | None:
+        """Read the next page of the outbox and seal it; None if nothing is new."""
+        connection, settings = self._context.connect(), self._context.settings
+        if self.window.open:
+            rows, done = self._context.store.windows.page(
+                connection, self.window, self._batch_rows, settings.batch_bytes
+            )
+            if not rows:  # the previous batch ended exactly at the end of the window
+                self.window = replace(self.window, prev=self.window.snap, open=False)
+        if not self.window.open:
+            self.window, rows, done = self._context.store.windows.poll(
+                connection, self.window, self._batch_rows, settings.batch_bytes
+            )
+        if not rows:
+            return None
+        window = self.window
+        streams = group_by_stream(rows, settings.lanes)
+        parts = [StreamPart(name, settings.lanes.get(topic_of(name), 1), len(part)) for name, part in streams.items()]
+        # Each stream needs its own call, which costs far more than an event, so allow larger batches for many streams.
+        largest_part = max(part.events for part in parts)
+        self._batch_rows = max(
+            settings.batch_rows, min(settings.batch_rows * len(rows) // largest_part, _MAX_BATCH_ROWS)
+        )
+        batch = Batch(
+            seq=self.seq + 1,
+            token="",
+            epoch=self._epochs.current,
+            prev=window.prev,
+            snap=window.snap,
+            after=window.after,
+            last=rows[-1][POSITION],
+            done=done,
+            events=len(rows),
+        )
+        batch = self._context.store.batches.seal(connection, batch, parts)
+        self.seq, self.window = batch.seq, batch.rest
+        self._context.observe(Sealed(batch.seq, batch.events, len(parts)))
+        # Encode here, concurrently with publishing the previous batch.
+        prepare, label = self._context.transport.prepare, self._epochs.marker(batch).label
+        return EncodedBatch(batch, [(part, prepare(wire(streams[part.stream], label))) for part in parts])
+
+
+def group_by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list[Row]]:
+    """Group rows by stream, preserving order."""
+    topics = {row[TOPIC] for row in rows}
+    if len(topics) == 1 and lanes.get(rows[0][TOPIC], 1) == 1:
+        return {rows[0][TOPIC]: rows}
+    streams: dict[str, list[Row]] = {}
+    for row in rows:
+        streams.setdefault(stream_of(row[TOPIC], row[KEY], lanes.get(row[TOPIC], 1)), []).append(row)
+    return streams

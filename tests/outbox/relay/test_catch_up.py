@@ -1,0 +1,259 @@
+"""Republishing to streams that are behind."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from outbox.errors import TooLarge, TransportError, TransportUnavailable
+from outbox.relay import Counts
+from outbox.telemetry import Measurement, StreamBehind
+from outbox.transport import Marker, Part, StreamTransport
+from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually
+
+
+def delete_marker(harness: RelayHarness) -> None:
+    harness.redis.delete(f"{harness.key()}:relay")
+
+
+def delete_stream(harness: RelayHarness) -> None:
+    harness.redis.delete(harness.key())
+
+
+def delete_both(harness: RelayHarness) -> None:
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+
+
+def remake_stream(harness: RelayHarness) -> None:
+    """A consumer that finds its group gone makes it again."""
+    harness.redis.delete(harness.key())
+    harness.redis.xgroup_create(harness.key(), "group", id="0", mkstream=True)
+
+
+def break_marker(harness: RelayHarness) -> None:
+    harness.redis.hset(f"{harness.key()}:relay", "batch", "nonsense")
+
+
+def test_a_long_repair_goes_on_in_the_next_rounds(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    relay = harness.relay(batch_rows=1, check_seconds=60)
+    harness.write(5)
+    relay.run_once()
+    monkeypatch.setattr(
+        "outbox.relay.context._TIME_SLICE_SECONDS", 0.0001
+    )  # a batch a turn, or none where the machine is busy
+    harness.redis.delete(harness.key())
+    relay._context.marker_check.trigger()
+    repaired = [relay.run_once().repaired for _ in range(100)]
+    assert sum(repaired) == 5
+    assert max(repaired) == 1, "others have their turn between"
+    assert harness.ids() == harness.outbox()
+
+
+def test_a_long_repair_is_no_standstill(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[int] = []
+    relay = harness.relay(batch_rows=1)
+    harness.write(5)
+    drain(relay)
+    harness.redis.delete(harness.key())
+    relay._context.marker_check.trigger()
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 60)
+    monkeypatch.setattr(relay._context.heartbeat, "step", lambda: steps.append(harness.length()))
+    assert relay.run_once() == Counts(repaired=5)
+    assert steps == [1, 2, 3, 4, 5]
+
+
+def test_a_sealed_batch_that_nobody_published_is_published(harness: RelayHarness) -> None:
+    """As when a relay dies between the two."""
+
+    class Unreachable(StreamTransport):
+        def publish(self, parts: Sequence[Any]) -> Any:
+            raise TransportUnavailable("gone", "gone")
+
+    harness.write(5)
+    with pytest.raises(TransportUnavailable):
+        harness.relay(transport=Unreachable(harness.redis, harness.prefix)).run_once()
+    assert harness.one("SELECT sum(events) FROM public.outbox_batch") == 5
+    assert harness.length() == 0
+    assert drain(harness.relay()) == Counts(repaired=5)
+    assert harness.ids() == harness.outbox()
+
+
+@pytest.mark.parametrize("lose", [delete_marker, delete_stream, delete_both, remake_stream, break_marker])
+@pytest.mark.parametrize("fresh", [False, True], ids=["same relay", "new relay"])
+def test_whatever_is_lost_is_published_again(
+    harness: RelayHarness, lose: Callable[[RelayHarness], None], fresh: bool
+) -> None:
+    relay = harness.relay(batch_rows=3)
+    harness.write(10)
+    drain(relay)
+    lose(harness)
+    later = harness.write(2)
+    relay = harness.relay(batch_rows=3) if fresh else relay
+    relay._context.marker_check.trigger()
+    drain(relay)
+    assert list(dict.fromkeys(harness.ids())) == harness.outbox()
+    assert harness.ids()[-2:] == later
+    relay._context.marker_check.trigger()
+    assert relay.run_once() == Counts()
+
+
+def test_a_loss_is_found_by_the_next_publish_too(harness: RelayHarness) -> None:
+    relay = harness.relay(check_seconds=60)
+    harness.write(5)
+    drain(relay)
+    remake_stream(harness)
+    harness.write(5)
+    relay.run_once()  # the compare-and-set refuses, and asks for a look
+    drain(relay)
+    assert harness.ids() == harness.outbox()
+
+
+def test_an_older_marker_is_gone_on_from(harness: RelayHarness) -> None:
+    """As after a failover to a replica that was behind: stream and marker of an earlier moment."""
+    relay = harness.relay(batch_rows=3)
+    harness.write(6)
+    drain(relay)
+    stream, marker = harness.redis.dump(harness.key()), harness.redis.dump(f"{harness.key()}:relay")
+    harness.write(6)
+    drain(relay)
+    harness.redis.restore(harness.key(), 0, stream, replace=True)
+    harness.redis.restore(f"{harness.key()}:relay", 0, marker, replace=True)
+    relay._context.marker_check.trigger()
+    assert drain(relay) == Counts(repaired=6)
+    assert harness.ids() == harness.outbox()
+
+
+def test_a_stream_that_rests_before_too_large_a_batch_gets_back_what_redis_lost(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.catch_up._BACKOFF_FACTOR", 10**9)
+    relay = harness.relay(check_seconds=0.001)
+    ids = harness.write(3)
+    drain(relay)
+    publish, tried = relay._context.transport.publish, list[int]()
+
+    def refuse(parts: Sequence[Part]) -> list[Marker | TransportError | None]:
+        tried.extend(part.marker.seq for part in parts if part.marker.seq == 2)
+        return [TooLarge("too large") if part.marker.seq == 2 else publish([part])[0] for part in parts]
+
+    monkeypatch.setattr(relay._context.transport, "publish", refuse)
+    harness.write()
+    for _ in range(5):
+        drain(relay)
+    assert tried == [2, 2], "sealed, and once more"
+    harness.redis.delete(harness.key())
+    drain(relay)
+    assert harness.ids() == ids
+
+
+def test_a_stream_with_too_large_a_batch_rests_the_longer_the_longer_a_try_takes(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    relay = harness.relay(check_seconds=0.01)
+    tried: list[float] = []
+    publish = relay._context.transport.publish
+
+    def refuse(parts: Sequence[Part]) -> list[Marker | TransportError | None]:
+        tried.append(time.monotonic())
+        time.sleep(0.02)
+        return [TooLarge("too large") for _ in parts]
+
+    monkeypatch.setattr(relay._context.transport, "publish", refuse)
+    harness.write()
+
+    def has_tried_again() -> bool:
+        relay._loaded = False  # as after an error
+        relay.run_once()
+        return len(tried) == 4
+
+    eventually(has_tried_again)
+    assert min(after - before for before, after in pairwise(tried[1:])) > 0.22  # the first was of a batch just sealed
+    monkeypatch.setattr(relay._context.transport, "publish", publish)
+    eventually(lambda: relay.run_once() and harness.length() == 1)
+
+
+def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(harness: RelayHarness) -> None:
+    relay, group, slow = eager_relay(harness, batch_rows=2), ManualGroup(harness), ManualGroup(harness, "slow")
+    ids = harness.write(10)
+    relay()
+    assert (group.take(), slow.take(5)) == (ids, ids[:5])
+    relay()
+    assert (acked(harness), acked(harness, "slow")) == (5, 2)
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+    assert relay() == Counts(repaired=6)
+    assert harness.ids() == ids[4:]
+    assert (acked(harness), acked(harness, "slow")) == (5, 2), "what was acknowledged stays so"
+    assert relay() == Counts()
+
+
+def test_a_stream_that_nobody_needs_any_more_is_not_published_again(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness), ManualGroup(harness)
+    harness.write(5)
+    relay()
+    group.take()
+    relay()
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+    assert relay() == Counts()
+    assert harness.length() == 0
+    (new,) = harness.write(1)
+    assert relay().published == 1
+    assert harness.ids() == [new]
+    assert relay() == Counts()
+
+
+def test_a_new_relay_knows_the_groups_of_the_last_one(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
+    ids = harness.write(6)
+    relay()
+    group.take(4)
+    relay()
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+    assert drain(harness.relay()).repaired == 2
+    assert harness.ids() == ids[4:]
+
+
+def test_a_stream_that_a_stranger_deleted_and_filled_is_published_again(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness), ManualGroup(harness)
+    ids = harness.write(3)
+    relay()
+    with harness.redis.pipeline() as pipeline:
+        pipeline.delete(harness.key())
+        for _ in range(5):
+            pipeline.xadd(harness.key(), {"id": "stranger's"})
+        pipeline.execute()
+    relay()
+    group = ManualGroup(harness, "another")
+    assert group.take()[-3:] == ids
+
+
+def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(harness: RelayHarness) -> None:
+    seen: list[Measurement] = []
+    relay, group = eager_relay(harness, observer=seen.append), ManualGroup(harness)
+    harness.write(5)
+    relay()
+    group.take()
+    relay()
+    seen.clear()
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+    assert relay() == Counts()
+    assert not [m for m in seen if isinstance(m, StreamBehind)]
+
+
+def test_a_stream_made_anew_by_its_consumer_is_published_again(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
+    ids = harness.write(6)
+    relay()
+    harness.redis.delete(harness.key())
+    group.transport.open(GROUP, [TOPIC])
+    state = harness.relay(trim_seconds=0.001, check_seconds=60)
+    state._load()  # the groups are looked at before the markers
+    state._inspector.run(Counts())
+    assert acked(harness) == 0
+    relay()
+    assert group.take() == ids

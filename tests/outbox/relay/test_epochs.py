@@ -1,0 +1,251 @@
+"""Epochs, stream ownership and reports of lost events."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import uuid
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+from outbox import operations
+from outbox.errors import StaleRelay, TransportError, TransportUnavailable
+from outbox.postgres import schema as schemas
+from outbox.relay import Counts, Relay
+from outbox.relay.loop import is_retryable
+from outbox.store import Connection, Store, moves
+from outbox.telemetry import EventsLost, Measurement
+from outbox.transport import Marker, Part, StreamTransport
+from tests.support.relay_groups import ManualGroup, eager_relay
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually
+
+
+def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
+    harness: RelayHarness, empty_database_url: str
+) -> None:
+    """PostgreSQL went back: a copy of the database before the last batches, and the original still alive."""
+    harness.write(4)
+    old = harness.relay()
+    drain(old)
+    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored:
+        restored.restore(harness)
+        ids = restored.write(3)
+        drain(restored.relay())
+        assert restored.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
+        assert set(ids) <= set(harness.ids())
+        assert harness.ids()[-3:] == ids
+        length = harness.length()
+        harness.write(2)
+        old._context.marker_check.trigger()
+        with pytest.raises(StaleRelay):
+            drain(old)
+        assert harness.length() == length
+        more = restored.write(2)
+        drain(restored.relay())
+        assert harness.ids()[length:] == more
+
+
+def test_one_epoch_for_a_timeline_however_many_relays_see_it(harness: RelayHarness) -> None:
+    store = Store()
+    assert not store.epochs.follow_timeline(harness.db)
+    harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
+    relays = [harness.relay() for _ in range(4)]
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(Relay._load, relays))
+    assert {relay._epochs.current for relay in relays} == {2}
+    assert harness.one("SELECT count(*), count(DISTINCT timeline) FROM public.outbox_epoch") == (2, 2)
+
+
+def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(harness: RelayHarness) -> None:
+    role = f"relay_{secrets.token_hex(4)}"
+    harness.db.execute(f"CREATE ROLE {role}; GRANT SELECT, INSERT ON public.outbox_epoch TO {role}")
+    harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
+    try:
+        harness.db.execute("REVOKE EXECUTE ON FUNCTION pg_catalog.pg_walfile_name(pg_lsn) FROM PUBLIC")
+        harness.db.execute(f"SET ROLE {role}")
+        assert Store().epochs.timeline(harness.db) is None
+        assert not Store().epochs.follow_timeline(harness.db)
+        Store().epochs.open(harness.db, 2)
+        harness.db.execute("RESET ROLE")
+        assert harness.one("SELECT epoch, timeline FROM public.outbox_epoch ORDER BY epoch DESC LIMIT 1") == (2, None)
+        assert Store().epochs.follow_timeline(harness.db), "it says so again, and nobody knows what was in between"
+    finally:
+        harness.db.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
+    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.lost_events._MAX_COMPARED", 3)
+
+    class Full(StreamTransport):
+        refusals = 2
+
+        def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
+            self.refusals -= 1
+            return [TransportUnavailable("full", "OOM")] if self.refusals >= 0 else super().publish(parts)
+
+    lost = harness.write(5)
+    drain(harness.relay())
+    with (
+        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        caplog.at_level(logging.ERROR),
+    ):
+        restored.restore(harness)
+        restored.write(2)
+        relay = restored.relay(transport=Full.from_url(harness.redis_url, prefix=harness.prefix))
+        for _ in range(2):
+            restored.write(1)
+            with pytest.raises(TransportUnavailable):
+                drain(relay)
+        drain(relay)
+        drain(restored.relay())
+        assert set(restored.ids()) == {*lost, *restored.outbox()}
+    (said,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert (said.stream, said.events, said.ids) == (TOPIC, 3, lost[:1:-1])  # type: ignore[attr-defined]
+    assert "at least 3" in said.getMessage()
+
+
+def test_of_what_a_stream_holds_only_what_the_outbox_lacks_is_lost(
+    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen: list[Measurement] = []
+    ids = harness.write(3)
+    drain(harness.relay())
+    with (
+        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        caplog.at_level(logging.ERROR),
+    ):
+        restored.restore(harness)
+        restored.write(id=uuid.UUID(ids[0]))
+        drain(restored.relay(observer=seen.append))
+    (said,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert (said.events, {*said.ids}) == (2, {*ids[1:]})  # type: ignore[attr-defined]
+    assert [m for m in seen if isinstance(m, EventsLost)] == [EventsLost(TOPIC, 2)]
+
+
+def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing(
+    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.lost_events._SCAN_TIMEOUT_SECONDS", 0.3)
+    harness.write(2)
+    harness.write(2, topic="other")
+    drain(harness.relay())
+    with (
+        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        caplog.at_level(logging.ERROR),
+    ):
+        restored.restore(harness)
+        ids = restored.write(2) + restored.write(1, topic="other")
+        relay, looked = restored.relay(), list[int]()
+
+        def known(connection: Connection, published: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+            looked.append(len(published))
+            connection.execute("SELECT pg_sleep(3600)")
+            return set()
+
+        monkeypatch.setattr(relay._context.store.events, "existing_ids", known)
+        drain(relay)
+        assert set(ids) <= {*restored.ids(), *restored.ids("other")}
+    assert len(looked) == 1
+    said = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert {(r.stream, r.events) for r in said} == {(TOPIC, None), ("other", None)}  # type: ignore[attr-defined]
+
+
+def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(harness: RelayHarness) -> None:
+    first = harness.relay()
+    harness.write()
+    drain(first)
+    Store().epochs.open(harness.db, 2)
+    drain(harness.relay())
+    first._context.marker_check.trigger()
+    assert first.run_once() == Counts()
+    harness.write()
+    assert first.run_once() == Counts(sealed=1, published=1)
+
+
+def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so(
+    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two services share a Redis, and a topic by accident: the first one goes on, and so do the other's other topics."""
+    harness.write(4)
+    first = harness.relay()
+    drain(first)
+    schemas.upgrade(empty_database_url, "outbox")
+    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+        other.write(3)
+        elsewhere = other.write(2, topic="elsewhere")
+        second = other.relay(trim_seconds=0.001, check_seconds=0.001)
+        left = harness.redis.hgetall(f"{harness.key()}:relay")
+        with caplog.at_level(logging.WARNING):
+            for _ in range(5):
+                second.run_once()
+        assert other.ids("elsewhere") == elsewhere
+        assert harness.redis.hgetall(f"{harness.key()}:relay") == left
+        (said,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "stream_failed"]
+        assert "OUTBOX_KEY_PREFIX" in said
+        harness.write(2)
+        first._context.marker_check.trigger()
+        assert drain(first).published == 2
+        assert harness.ids() == harness.outbox()
+        # It is to take the first one's place.
+        operations.new_epoch(other.settings())
+        for _ in range(3):
+            second.run_once()
+        assert harness.ids() == harness.outbox() + other.outbox()
+        harness.write()
+        first._context.marker_check.trigger()
+        for _ in range(3):
+            first.run_once()
+        assert harness.length() == 9
+        assert first._failures.codes == {"accounts": "OtherOutbox"}
+
+
+@pytest.mark.long
+def test_relays_do_not_wait_for_one_that_freezes_while_it_adopts_an_outbox(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has locked them out. PostgreSQL ends its session, and when it goes on, it begins anew."""
+
+    def freeze(connection: Connection, _schema: str) -> bool:
+        here = "SELECT FROM pg_stat_activity WHERE pid = %s"
+        assert harness.db.execute(here, (connection.info.backend_pid,)).fetchall()
+        eventually(lambda: not harness.db.execute(here, (connection.info.backend_pid,)).fetchall())
+        return bool(connection.execute("SELECT true").fetchone())
+
+    with monkeypatch.context() as patch, psycopg.connect(harness.database_url, autocommit=True) as connection:
+        patch.setattr(moves, "locate", freeze)
+        with pytest.raises(psycopg.Error) as ended:
+            moves.adopt(connection, "public", None)
+    assert is_retryable(ended.value)
+    harness.write(3)
+    assert drain(harness.relay()).published == 3
+
+
+def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
+    harness.write(4)
+    relay()
+    group.take()
+    relay()
+    harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
+    relay = eager_relay(harness)
+    assert relay() == Counts()
+    marker = harness.transport().markers([TOPIC])[TOPIC]
+    assert isinstance(marker, Marker)
+    assert (marker.epoch, marker.seq) == (2, 2)
+    (new,) = harness.write()
+    assert relay() == Counts(sealed=1, published=1)
+    assert group.take() == [new]
+
+
+def test_a_new_epoch_brings_nothing_of_a_stream_that_nobody_reads(harness: RelayHarness) -> None:
+    harness.write(4)
+    eager_relay(harness)()
+    harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
+    assert eager_relay(harness)() == Counts()
+    assert harness.length() == 4

@@ -1,0 +1,149 @@
+"""Isolation, logging and recovery of failing streams."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from outbox.embedded import ValkeyServer
+from outbox.errors import StreamUnusable, TransportUnavailable
+from outbox.telemetry import Measurement, StreamBehind, StreamFailed
+from outbox.transport import StreamTransport
+from tests.support.relay_groups import eager_relay
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually
+
+
+def test_a_stream_of_the_wrong_type_holds_no_other_back(harness: RelayHarness) -> None:
+    seen: list[Measurement] = []
+    relay = harness.relay(observer=seen.append, check_seconds=60)
+    harness.redis.set(harness.key("bad"), "x")
+    for _ in range(3):
+        harness.write(2, topic="bad")
+        harness.write(2, topic="good")
+        assert relay.run_once().behind == 1
+    assert harness.ids("good") == harness.outbox("good")
+    assert harness.redis.get(harness.key("bad")) == b"x"
+    assert {m.stream for m in seen if isinstance(m, StreamFailed)} == {"bad"}
+    harness.redis.delete(harness.key("bad"))
+    relay._context.marker_check.trigger()
+    drain(relay)
+    assert harness.ids("bad") == harness.outbox("bad")
+    assert any(isinstance(m, StreamBehind) and m.stream == "bad" for m in seen)
+
+
+def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
+) -> None:
+    size = 2**20  # the least that proto-max-bulk-len can be, and the largest payload that a Writer takes
+    with RelayHarness(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as harness:
+        relay = harness.relay(check_seconds=0.02)
+        huge = {"topic": "huge", "payload": "x" * (size - 2)}
+        others = [harness.write(topic="before"), harness.write(**huge), harness.write(topic="later")]
+        drain(relay)
+        following = harness.write(topic="huge")
+        drain(relay)
+        assert [harness.ids(topic) for topic in ("before", "huge", "later")] == [others[0], [], others[2]]
+        assert all(value in caplog.text for value in (str(size), "proto-max-bulk-len", others[1][0]))
+        harness.db.execute("DELETE FROM public.outbox WHERE event_id = %s", others[1])
+        eventually(lambda: relay.run_once() and harness.ids("huge") == following)
+        caplog.clear()
+        together = harness.write(3, topic="huge", payload="x" * (size * 3 // 5))
+        drain(relay)
+        assert "proto-max-bulk-len" in caplog.text
+        assert not any(event_id in caplog.text for event_id in together), "no single event is too large"
+        harness.redis.config_set("proto-max-bulk-len", 2 * size)
+        eventually(lambda: relay.run_once() and harness.ids("huge") == following + together)
+        harness.redis.config_set(
+            "proto-max-bulk-len", size
+        )  # which the relay learns when it is refused, with its connection or without
+        harness.write(3, topic="huge", payload="x" * (size // 2 - 100))
+        later = others[2] + harness.write(topic="later")
+        eventually(lambda: relay.run_once() and harness.ids("later") == later, ignoring=(TransportUnavailable,))
+        assert harness.ids("huge") == following + together
+        eventually(lambda: relay.run_once() and relay._failures.codes == {"huge": "TooLarge"})
+
+
+def test_why_a_stream_fails_is_said_once_and_again_when_it_changes(
+    harness: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    relay = harness.relay()
+    for code in ("WRONGTYPE", "WRONGTYPE", "NOPERM", "NOPERM"):
+        relay._failures.record("accounts", StreamUnusable(f"told {code}", code))
+    told = [record.getMessage().partition("told ")[2] for record in caplog.records]
+    assert told == ["WRONGTYPE", "NOPERM"]
+
+
+def test_a_stream_whose_last_id_is_taken_goes_on_when_it_is_deleted(
+    harness: RelayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    relay, ids = eager_relay(harness), harness.write(20)
+    relay()
+    assert len(harness.consume()) == 20
+    relay()
+    harness.redis.xadd(harness.key(), {"by": "a stranger"}, id="18446744073709551615-18446744073709551615")
+    ids += harness.write(5)
+    harness.write(5, topic="other")
+    assert relay().behind == 1
+    assert harness.length("other") == 5
+    assert {r.action for r in caplog.records if r.levelno >= logging.WARNING} == {"stream_failed"}  # type: ignore[attr-defined]
+    assert "DEL" in caplog.text
+    harness.redis.delete(harness.key())
+    relay()
+    assert harness.consume() == Counter(dict.fromkeys(ids, 1))
+
+
+def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(harness: RelayHarness) -> None:
+    """Nothing is published to them that would show that they can be used again."""
+    harness.db.execute(
+        "INSERT INTO public.outbox_group (stream, name, acked) VALUES ('mended', 'a', 0), ('gone', 'a', 0)"
+    )
+    for stream in ("mended", "gone"):
+        harness.redis.set(harness.key(stream), "no stream")
+    relay = harness.relay(trim_seconds=0.01)
+
+    def why() -> str:
+        return relay.pulses["relay"].look("relay", standstill_seconds=60).why
+
+    running = threading.Thread(target=relay.run)
+    running.start()
+    try:
+        eventually(lambda: "gone: WRONGTYPE" in why() and "mended: WRONGTYPE" in why())
+        harness.redis.delete(harness.key("mended"))
+        eventually(lambda: "gone: WRONGTYPE" in why() and "mended" not in why())
+        harness.db.execute("DELETE FROM public.outbox_group WHERE stream = 'gone'")
+        eventually(lambda: not why())
+    finally:
+        relay.stop()
+        running.join()
+
+
+def test_a_relay_is_well_again_when_a_stream_can_be_looked_at_again(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuses, inspect = threading.Event(), StreamTransport.inspect
+
+    def inspected(*arguments: Any, **options: Any) -> Any:
+        if refuses.is_set():
+            raise StreamUnusable("Redis: no permission", "NOPERM")
+        return inspect(*arguments, **options)
+
+    monkeypatch.setattr(StreamTransport, "inspect", inspected)
+    harness.write(1)
+    relay = harness.relay(trim_seconds=0.01)
+    running = threading.Thread(target=relay.run)
+    running.start()
+    try:
+        eventually(lambda: harness.length() == 1)
+        refuses.set()
+        eventually(lambda: "NOPERM" in relay.pulses["relay"].look("relay", standstill_seconds=60).why)
+        refuses.clear()
+        eventually(lambda: not relay.pulses["relay"].look("relay", standstill_seconds=60).why)
+    finally:
+        relay.stop()
+        running.join()

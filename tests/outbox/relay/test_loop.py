@@ -1,0 +1,231 @@
+"""Relay iterations, standby, outages and shutdown."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from collections.abc import Callable
+from itertools import count
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+
+import pytest
+import redis
+
+from outbox.embedded import ValkeyServer
+from outbox.errors import NotYetSafe, SchemaError, TransportUnavailable
+from outbox.relay import Counts
+from outbox.telemetry import Measurement, Published, RoundFailed, StandBy, WaitedInVain
+from tests.support.relay_groups import assert_all_applied
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually
+
+
+def test_counts_of_a_round(harness: RelayHarness) -> None:
+    relay = harness.relay(batch_rows=4)
+    assert relay.run_once() == Counts()
+    harness.write(10)
+    assert relay.run_once() == Counts(sealed=10, published=10)
+    assert relay.run_once() == Counts()
+    harness.redis.delete(harness.key())
+    relay._context.marker_check.trigger()
+    assert relay.run_once() == Counts(repaired=10)
+
+
+def test_streams_are_looked_at_however_much_is_new(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
+    relay = harness.relay(batch_rows=1, check_seconds=0.001)
+    harness.write(50)
+    counts = relay.run_once()
+    assert 0 < counts.sealed == counts.published < 50
+
+
+@pytest.mark.parametrize(
+    ("counts", "pause"),
+    [(Counts(standing_by=True), 7), (Counts(sealed=1), 0.01), (Counts(repaired=1), 0.01), (Counts(), 0.5)],
+)
+def test_a_relay_looks_again_soon_where_there_was_something(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
+) -> None:
+    relay = harness.relay(check_seconds=7, poll_min_seconds=0.01, poll_max_seconds=0.5)
+    clock, pauses = count(step=10), list[float]()
+
+    def wait(seconds: float) -> bool:
+        pauses.append(seconds)
+        relay.stop()
+        return True
+
+    monkeypatch.setattr("outbox.relay.loop.time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(relay, "run_once", lambda: counts)
+    monkeypatch.setattr(relay._context.stopping, "wait", wait)
+    relay.run()
+    assert pauses == [pause]
+
+
+def test_what_is_closed_leaves_no_session(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    relay.run_once()
+    connection = relay._context._connection
+    assert connection is not None
+    relay.close()
+    assert connection.closed
+
+
+def test_two_relays_of_which_one_seals_the_other_stands_by(harness: RelayHarness) -> None:
+    seen: list[Measurement] = []
+    first, second = harness.relay(batch_rows=5), harness.relay(batch_rows=5, observer=seen.append)
+    drain(first), drain(second)
+    harness.write(5)
+    drain(first)
+    harness.write(5)
+    assert second.run_once().standing_by  # it believes that the next batch is number 1
+    assert harness.length() == 5
+    drain(second), drain(first)
+    assert harness.ids() == harness.outbox()
+    assert [m for m in seen if isinstance(m, StandBy)] == [StandBy(1), StandBy(None)]
+
+
+def test_run_publishes_until_stop(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    thread = threading.Thread(target=relay.run)
+    thread.start()
+    try:
+        ids = harness.write(3)
+        eventually(lambda: harness.ids() == ids)
+    finally:
+        relay.stop()
+        thread.join(60)
+    assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("load", [False, True], ids=["idle", "under load"])
+def test_sigterm_ends_the_command_within_two_seconds(harness: RelayHarness, load: bool) -> None:
+    if load:
+        harness.fill(30_000)
+
+    process, before = harness.start(OUTBOX_BATCH_ROWS="20" if load else "1000"), harness.length()
+    eventually(harness.relays_connected)
+    if load:
+        eventually(lambda: harness.length() > before)
+    process.terminate()
+    assert process.wait(60) == 0
+    if load:
+        assert 0 < harness.length() < 30_000  # it was in the middle of it
+        sealed = harness.one("SELECT sum(events) FROM public.outbox_batch")
+        assert harness.length() == sealed  # what was sealed was also published
+
+
+@pytest.mark.long
+def test_o_30_nothing_counts_as_published_while_redis_is_away(
+    own_valkey: Callable[..., ValkeyServer], database_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The relay runs through an outage of refusals and one of time-outs, each until it has tried several times."""
+    caplog.set_level(logging.DEBUG, "outbox")
+    server = own_valkey(settings={"appendonly": "yes"})
+
+    def tries() -> int:
+        return sum(getattr(record, "action", "") == "relay_waits" for record in caplog.records)
+
+    with RelayHarness(database_url, server.url) as harness:
+        seen: list[Measurement] = []
+
+        def published() -> int:
+            return sum(m.events for m in seen if isinstance(m, Published))
+
+        relay = harness.relay(observer=seen.append, redis_timeout_seconds=0.2)
+        drain(relay)
+        server.stop()
+        harness.write(5)
+        with pytest.raises(TransportUnavailable):  # a round says so itself
+            relay.run_once()
+        thread = threading.Thread(target=relay.run, daemon=True)
+        thread.start()
+        try:
+            eventually(lambda: tries() >= 5)
+            assert published() == 0
+            server.start()
+            eventually(lambda: harness.ids() == harness.outbox(), ignoring=(redis.RedisError,))
+            eventually(lambda: published() == 5)
+            server.pause()
+            try:
+                before = tries()
+                harness.write(5)
+                eventually(lambda: tries() >= before + 3)
+                assert published() == 5
+            finally:
+                server.resume()
+            eventually(lambda: set(harness.ids()) == set(harness.outbox()))
+        finally:
+            relay.stop()
+            thread.join(60)
+        assert not thread.is_alive()
+        assert harness.ids() == harness.outbox()
+        assert_all_applied(harness)
+
+
+@pytest.mark.parametrize(
+    ("error", "measured"),
+    [
+        (NotYetSafe("replicas: 0 of 1", "WAIT"), WaitedInVain("WAIT")),
+        (TransportUnavailable("gone", "LOADING"), RoundFailed("LOADING")),
+    ],
+)
+def test_a_round_that_fails_is_measured(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, error: TransportUnavailable, measured: Measurement
+) -> None:
+    seen: list[Measurement] = []
+    relay = harness.relay(observer=seen.append)
+    monkeypatch.setattr(relay._context.transport, "publish", lambda parts: [error] * len(parts))
+    harness.write()
+    with pytest.raises(type(error)):
+        relay.run_once()
+    assert [m for m in seen if isinstance(m, WaitedInVain | RoundFailed)] == [measured]
+
+
+def test_an_outbox_without_tables_is_refused(empty_database_url: str, redis_url: str) -> None:
+    with RelayHarness(empty_database_url, redis_url) as harness, pytest.raises(SchemaError, match="outbox migrate"):
+        harness.relay().run_once()
+
+
+def test_plans_of_a_relay_use_indexes(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    relay.run_once()
+    assert relay._context.connect().execute("SHOW enable_seqscan").fetchone() == ("off",)
+
+
+def test_a_relay_that_may_not_make_partitions_publishes_all_the_same(
+    harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.maintenance._PARTITION_SECONDS", 0)
+    role = f"relay_{secrets.token_hex(4)}"
+    harness.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")
+    try:
+        harness.db.execute(f"""
+            GRANT SELECT ON public.outbox, public.outbox_default, public.outbox_schema_version TO {role};
+            GRANT SELECT, INSERT ON public.outbox_batch, public.outbox_stream, public.outbox_epoch TO {role};
+            GRANT SELECT, INSERT, UPDATE ON public.outbox_group TO {role};
+            GRANT SELECT, INSERT, UPDATE, DELETE ON public.outbox_pause TO {role}
+        """)
+        harness.write(5)
+        parts = urlsplit(harness.database_url)
+        address = parts._replace(netloc=f"{role}:{role}@{parts.hostname}:{parts.port}").geturl()
+        relay = harness.relay(database_url=address)
+        with caplog.at_level(logging.WARNING):
+            assert drain(relay) == Counts(sealed=5, published=5)
+            relay.run_once()
+        assert [r.action for r in caplog.records if hasattr(r, "action")] == ["partitions_denied"]  # type: ignore[attr-defined]
+        relay.close()
+    finally:
+        harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def test_a_relay_that_always_has_to_look_after_streams_publishes_many_batches_between(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 60.0)
+    relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
+    harness.write(1)
+    relay.run_once()
+    harness.write(100)
+    assert relay.run_once().published == 100

@@ -1,0 +1,198 @@
+"""Group progress and stream trimming."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from typing import Any
+
+import pytest
+
+from consumer import Consumer
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox.operations import drop_group, status
+from outbox.relay import Counts
+from outbox.store.groups import GroupQueries
+from outbox.telemetry import Measurement, Trimmed
+from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
+from tests.support.relay_harness import TOPIC, RelayHarness
+from tests.support.waiting import eventually
+
+
+def test_what_a_group_has_acknowledged_is_written_down(harness: RelayHarness) -> None:
+    relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
+    harness.write(6)
+    relay(), relay()
+    assert acked(harness) == 0
+    group.take(3)
+    relay()
+    assert acked(harness) == 1
+    group.take()
+    relay()
+    assert acked(harness) == 3
+
+
+def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(harness: RelayHarness) -> None:
+    seen: list[Measurement] = []
+    relay = eager_relay(harness, batch_rows=5, stream_keep_seconds=0, observer=seen.append)
+    group, slow = ManualGroup(harness), ManualGroup(harness, "slow")
+    ids = harness.write(100)
+    relay()
+    group.take()
+    slow.take(40)
+    relay()
+    assert harness.ids()[-60:] == ids[40:]
+    assert harness.length() <= 61
+    assert sum(m.entries for m in seen if isinstance(m, Trimmed)) == 100 - harness.length()
+    slow.take()
+    relay()
+    assert harness.length() <= 1
+    assert harness.redis.xinfo_stream(harness.key())["entries-added"] == 100
+    assert relay() == Counts(), "our own trimming is not taken for a loss"
+
+
+@pytest.mark.long
+def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(harness: RelayHarness) -> None:
+    """Everything that others have acknowledged is to go at once; status says who holds it back. MAXLEN is never asked for."""
+    relay, group = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness)
+    mailer = Consumer("mailer", topics=[TOPIC])
+    mailer.on("credited")(lambda event, session: None)
+
+    def work() -> None:
+        settings = ConsumerSettings(
+            database_url=harness.database_url,
+            redis_url=harness.redis_url,
+            key_prefix=harness.prefix,
+            block_seconds=0.05,
+        )
+        worker = Worker(mailer, settings)
+        while worker.run_once():
+            pass
+        worker.close()
+
+    work()  # its group is there
+    with harness.redis.monitor() as monitor:
+        for _ in range(20):
+            harness.write(100)
+        taken: list[str] = []
+        eventually(lambda: (relay(), taken.extend(group.take(5000)), len(taken) >= 2000)[2])
+        relay()
+        harness.redis.echo(last := f"{harness.prefix}last")
+        commands = []
+        for command in monitor.listen():
+            commands.append(command["command"])
+            if last in commands[-1]:
+                break
+    added = [command for command in commands if command.startswith("XADD") and harness.key() in command]
+    assert len(added) == 2000
+    assert not any("MAXLEN" in command for command in added)
+    assert any(command.startswith("XTRIM") and harness.key() in command for command in commands)
+    assert harness.length() == 2000
+    held = {found.name: found for found in status(harness.settings()).streams[0].groups}
+    assert (held["mailer"].unacknowledged, held["mailer"].undelivered) == (2000, 2000)
+    assert held[GROUP].unacknowledged == 0
+    work()
+    assert harness.one("SELECT count(*) FROM public.processed_messages WHERE consumer = 'mailer'") == 2000
+    relay()
+    assert harness.length() <= 1
+
+
+def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(harness: RelayHarness) -> None:
+    relay, group, lost = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness), ManualGroup(harness, "lost")
+    ids = harness.write(10)
+    relay()
+    group.take()
+    harness.redis.xgroup_destroy(harness.key(), lost.name)
+    relay()
+    assert harness.ids() == ids
+
+
+def test_a_look_at_large_events_reads_few_of_them(harness: RelayHarness) -> None:
+    """Redis serves nobody else meanwhile."""
+    relay, groups = eager_relay(harness), [ManualGroup(harness, name) for name in ("one", "two", "three")]
+    for _ in range(10):
+        harness.write(3, payload="x" * 100_000)
+        relay()
+    for group in groups:
+        group.transport.read(group.name, "one", [TOPIC], 2, 0.01)
+    with harness.redis.monitor() as monitor:
+        harness.transport().inspect(TOPIC)
+        harness.redis.echo("the end")
+        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO the end"))
+    read = [int(command.split()[-1]) for command in commands if command.startswith("XRANGE")]
+    assert 0 < sum(read) <= 6
+
+
+@pytest.mark.parametrize("batch", ["700", "700:abcdef01", "3", "3:abcdef01"])
+def test_an_entry_copied_from_another_installation_acknowledges_nothing(harness: RelayHarness, batch: str) -> None:
+    relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
+    ids = harness.write(2)
+    relay()
+    harness.redis.xadd(harness.key(), {"data": "1", "id": str(uuid.uuid4()), "type": "t", "batch": batch})
+    ids += harness.write(10)
+    relay()
+    assert group.take(2) == ids[:2]
+    relay()
+    assert acked(harness) in (0, 1)
+    assert group.take()[1:] == ids[2:]
+    relay()
+    assert acked(harness) == 6
+
+
+def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(harness: RelayHarness) -> None:
+    relay = eager_relay(harness, stream_keep_seconds=0)
+    gone, stays = ManualGroup(harness, "gone"), ManualGroup(harness)
+    harness.write(5)
+    relay()
+    stop = threading.Event()
+    looking = threading.Thread(target=lambda: [relay() for _ in iter(stop.is_set, True)])
+    looking.start()
+    assert drop_group(harness.settings(), gone.name) == [TOPIC]
+    stop.set()
+    looking.join()
+    stays.take()
+    relay()
+    assert harness.length() <= 1
+    assert acked(harness, "gone") is None
+
+
+def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All of their batches are dropped, and their groups are declared still: each is trimmed without reading all groups."""
+    groups, calls = GroupQueries.all, list[int]()
+
+    def counted(self: GroupQueries, connection: Any) -> Any:
+        calls.append(1)
+        return groups(self, connection)
+
+    def turn(streams: int) -> int:
+        harness.db.execute(
+            "INSERT INTO public.outbox_group (stream, name, acked) SELECT 'idle' || i, 'a', 0 FROM generate_series(1, %s) i "
+            "ON CONFLICT DO NOTHING",
+            (streams,),
+        )
+        relay = harness.relay()
+        calls.clear()
+        relay.run_once()
+        while relay._inspector._pending:
+            relay.run_once()
+        relay.close()
+        return len(calls)
+
+    monkeypatch.setattr(GroupQueries, "all", counted)
+    assert turn(2) == turn(40)
+
+
+def test_a_declared_group_that_redis_lost_keeps_the_entries_of_a_stream_that_is_new(harness: RelayHarness) -> None:
+    """New since the relay's last look, in which there was nothing to be known of it."""
+    relay, group = harness.relay(trim_seconds=3600, check_seconds=60, stream_keep_seconds=0), ManualGroup(harness)
+    relay.run_once()
+    harness.db.execute("INSERT INTO public.outbox_group (stream, name, acked) VALUES (%s, 'lost', 0)", (TOPIC,))
+    ids = harness.write(10)
+    assert relay.run_once().published == 10
+    assert group.take() == ids
+    relay._inspector.timer.trigger()
+    relay.run_once()
+    assert harness.ids() == ids

@@ -1,0 +1,114 @@
+"""Partition creation with concurrent readers and writers."""
+
+from __future__ import annotations
+
+import threading
+
+import psycopg
+
+from outbox.store import Store
+from tests.support.catalog import existing_partitions
+from tests.support.relay_harness import RelayHarness
+from tests.support.waiting import eventually
+from tests.support.window_reader import Reader
+
+
+def partitions(harness: RelayHarness) -> list[str]:
+    return [n for n in existing_partitions(harness.db, "public", "outbox") if n != "outbox_default"]
+
+
+def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(harness: RelayHarness) -> None:
+    harness.write(30)
+    reader = Reader(harness)
+    reader.read()
+    rows = harness.one("SELECT array_agg((position, xid::text, event_id)::text ORDER BY position) FROM public.outbox")
+    assert Store().partitions.create(harness.db, 20, 2) == 4
+    assert partitions(harness) == ["outbox_0_20", "outbox_20_40", "outbox_40_60", "outbox_60_80"]
+    assert harness.one("SELECT count(*) FROM ONLY public.outbox_default") == 0
+    assert (
+        harness.one("SELECT array_agg((position, xid::text, event_id)::text ORDER BY position) FROM public.outbox")
+        == rows
+    )
+    reader.check_again()
+    assert reader.read() == []  # what was moved is not new
+    assert Store().partitions.create(harness.db, 20, 2) == 0
+
+
+def test_partitions_are_made_while_writers_write(harness: RelayHarness) -> None:
+    stop, failures, written = threading.Event(), [], []
+
+    def write() -> None:
+        try:
+            with psycopg.connect(harness.database_url) as connection:
+                while not stop.is_set():
+                    written.extend(harness.write(3, connection))
+                    connection.commit()
+        except Exception as error:
+            failures.append(error)
+
+    threads = [threading.Thread(target=write) for _ in range(3)]
+    reader, seen = Reader(harness), []
+    for thread in threads:
+        thread.start()
+
+    def enough() -> bool:
+        Store().partitions.create(harness.db, 500, 1)
+        seen.extend(reader.read())
+        return len(partitions(harness)) > 4
+
+    try:
+        eventually(enough)
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+    seen.extend(reader.read())
+    assert not failures
+    assert sorted(seen) == sorted(written)
+    reader.check_again()
+
+
+def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(harness: RelayHarness) -> None:
+    writer = harness.connect()
+    harness.write(connection=writer)
+    assert Store().partitions.create(harness.db, 10, 2) == 0
+    harness.db.execute("SET statement_timeout = '2s'")
+    harness.write()
+    writer.commit()
+    assert Store().partitions.create(harness.db, 10, 2) == 3
+
+
+def test_a_reader_that_waits_for_the_move_of_rows_loses_none(harness: RelayHarness) -> None:
+    """The reader has its list of partitions when it comes to the lock on the default one, which is then emptied."""
+    ids = harness.write(3)
+    mover, reader, seen = harness.connect(), Reader(harness), []
+    pid = reader.connection.info.backend_pid
+    assert Store().partitions.create(mover, 10, 1) == 2  # not committed
+    thread = threading.Thread(target=lambda: seen.extend(reader.read()))
+    thread.start()
+    eventually(lambda: harness.one("SELECT cardinality(pg_blocking_pids(%s)) > 0", pid))
+    mover.commit()
+    thread.join()
+    seen += reader.read()
+    assert seen == ids
+
+
+def test_a_writer_that_waits_for_a_new_partition_is_not_refused(harness: RelayHarness) -> None:
+    """Also where no row is moved: the writer has chosen the default partition when it comes to the lock."""
+    mover, writer, failures = harness.connect(), harness.connect(), []
+
+    def write() -> None:
+        try:
+            harness.write(connection=writer)
+            writer.commit()
+        except psycopg.Error as error:
+            failures.append(error)
+
+    assert Store().partitions.create(mover, 10, 1) == 2  # not committed
+    thread = threading.Thread(target=write)
+    thread.start()
+    eventually(lambda: harness.one("SELECT cardinality(pg_blocking_pids(%s)) > 0", writer.info.backend_pid))
+    mover.commit()
+    thread.join()
+    assert not failures
+    assert harness.one("SELECT count(*) FROM public.outbox_0_10") == 1

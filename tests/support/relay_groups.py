@@ -1,0 +1,49 @@
+"""Consumer groups for relay tests."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from outbox.relay import Counts
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+
+GROUP = "wallet"
+
+
+class ManualGroup:
+    """A consumer group that reads and acknowledges as it is told."""
+
+    def __init__(self, harness: RelayHarness, name: str = GROUP) -> None:
+        self.name, self.transport = name, harness.transport()
+        self.transport.open(name, [TOPIC])
+
+    def take(self, count: int = 1000) -> list[str]:
+        """Read and acknowledge; returns the ids."""
+        found = self.transport.read(self.name, "one", [TOPIC], count, 0.01)
+        self.transport.ack(self.name, found)
+        return [delivery.fields[b"id"].decode() for delivery in found]
+
+
+def acked(harness: RelayHarness, name: str = GROUP) -> int | None:
+    found: int | None = harness.one("SELECT acked FROM public.outbox_group WHERE name = %s", name)
+    return found
+
+
+def eager_relay(harness: RelayHarness, **options: object) -> Callable[[], Counts]:
+    """A relay that looks after its streams in every round."""
+    relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, **options)
+
+    def round_of_it() -> Counts:
+        time.sleep(0.002)  # the two looks are due
+        return drain(relay)
+
+    return round_of_it
+
+
+def assert_all_applied(harness: RelayHarness) -> None:
+    """A consumer applies every event of the outbox once, and nothing is pending or dead."""
+    assert harness.consume() == Counter(dict.fromkeys(harness.outbox(), 1))
+    assert harness.one("SELECT count(*) FROM public.processed_messages") == len(harness.outbox())
+    assert harness.dead() == 0
