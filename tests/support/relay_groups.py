@@ -13,7 +13,7 @@ GROUP = "wallet"
 
 
 class ManualGroup:
-    """A consumer group that reads and acknowledges as it is told."""
+    """A consumer group that reads and acknowledges on request."""
 
     def __init__(self, harness: RelayHarness, name: str = GROUP) -> None:
         self.name, self.transport = name, harness.transport()
@@ -32,14 +32,14 @@ def acked(harness: RelayHarness, name: str = GROUP) -> int | None:
 
 
 def eager_relay(harness: RelayHarness, **options: object) -> Callable[[], Counts]:
-    """A relay that looks after its streams in every round."""
+    """Return a function that drains a relay with its marker check and inspection due."""
     relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, **options)
 
-    def round_of_it() -> Counts:
-        time.sleep(0.002)  # the two looks are due
+    def run() -> Counts:
+        time.sleep(0.002)  # makes both timers due
         return drain(relay)
 
-    return round_of_it
+    return run
 
 
 def assert_all_applied(harness: RelayHarness) -> None:

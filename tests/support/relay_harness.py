@@ -1,7 +1,7 @@
-"""A bench for relays: an outbox to write into, relays in this process and in their own, and what really arrived.
+"""A harness that writes events, runs relays and reads the results.
 
-`python -m tests.support.relay_harness` is a relay that dies after a publish, before it knows of it. `ledger` is a consumer that
-counts: ``consumer run tests.support.relay_harness:ledger``.
+`python -m tests.support.relay_harness` runs a relay that crashes after its first publish.
+``consumer run tests.support.relay_harness:ledger`` runs a consumer that records each effect.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from tests.support.forkserver import ROOT, Child
 
 TOPIC = "accounts"
 
-#: Of the types that a consumer here has handlers for, the one with `Order.LATEST`; the others are for any order.
+#: The event type handled with `Order.LATEST`. Other types are unordered.
 LATEST = "limited"
 
-#: Without a unique constraint, so that a double effect is a row.
+#: No unique constraint, so that duplicate effects are visible.
 TABLES = """
     CREATE TABLE public.effects (
         number bigint GENERATED ALWAYS AS IDENTITY, event_id uuid, type text, key text, version bigint
@@ -48,7 +48,7 @@ TABLES = """
 
 
 def note(event: Envelope, session: Session) -> None:
-    """Counts always, and does not look at what is there: once, and in which order, is the consumer's to keep."""
+    """Record an effect unconditionally, leaving deduplication and ordering to the consumer."""
     session.execute(
         text("INSERT INTO public.effects (event_id, type, key, version) VALUES (:id, :type, :key, :version)"),
         {"id": event.id, "type": event.type, "key": event.key, "version": event.version},
@@ -59,19 +59,19 @@ ledger = Consumer("ledger", topics=[TOPIC])
 ledger.on("credited")(note)
 ledger.on(LATEST, order=Order.LATEST)(note)
 
-#: The same with jobs.
+#: The equivalent consumer for jobs.
 clerk = Consumer("ledger", queues=[TOPIC])
 clerk.job("credited")(note)
 
 
 def recorded(db: psycopg.Connection[Any]) -> set[history.Event]:
-    """What is in the outbox."""
+    """Return the events in the outbox."""
     rows = db.execute("SELECT event_id::text, type, key, version FROM public.outbox WHERE topic = %s", (TOPIC,))
     return {history.Event(*row) for row in rows}
 
 
 def seen(fields: Mapping[bytes, bytes]) -> history.Event:
-    """What an entry of a stream says."""
+    """Parse a stream entry."""
     return history.Event(*(fields[name].decode() for name in (b"id", b"type", b"subject")), int(fields[b"version"]))
 
 
@@ -81,7 +81,7 @@ def history_of(
     published: Collection[history.Event],
     doubtful: Set[history.Event] = frozenset(),
 ) -> history.History:
-    """With what the tables of `ledger` say."""
+    """Build a history from the given events and the tables of `ledger`."""
     known = {event.id: event for events in (published, committed, doubtful) for event in events}
     done = db.execute(
         "SELECT event_id::text FROM public.processed_messages WHERE consumer = 'ledger' AND outcome <> 'waiting'"
@@ -98,11 +98,7 @@ def history_of(
 
 
 class RelayHarness:
-    """One outbox, one Redis prefix, and relays between them.
-
-    Args:
-        client: of the servers, where redis-py makes none of the address.
-    """
+    """An outbox, a Redis prefix and their relays. Pass `client` if redis-py cannot parse `redis_url`."""
 
     topic, consumer = TOPIC, ("consumer", "run", "tests.support.relay_harness:ledger")
 
@@ -126,7 +122,7 @@ class RelayHarness:
         self._stack.close()
 
     def restore(self, outbox: Self) -> None:
-        """Make the tables as if they had been restored from the first backup of another outbox."""
+        """Create the tables as if restored from the first backup of another outbox."""
         schemas.upgrade(self.database_url, "outbox")
         opened = outbox.db.execute("SELECT opened_at FROM public.outbox_epoch WHERE epoch = 1").fetchone()
         self.db.execute("UPDATE public.outbox_epoch SET opened_at = %s", opened)
@@ -142,7 +138,7 @@ class RelayHarness:
         return Event(**(defaults | fields))
 
     def write(self, number: int = 1, connection: psycopg.Connection[Any] | None = None, **fields: Any) -> list[str]:
-        """Record events in the transaction of `connection`, or commit them in one of their own; returns their ids."""
+        """Record events in the transaction of `connection`, or in a new one, and return their IDs."""
         events = [self.event(**fields) for _ in range(number)]
         if connection is None:
             with self.db.transaction():
@@ -152,7 +148,7 @@ class RelayHarness:
         return [str(event.id) for event in events]
 
     def fill(self, number: int, topic: str = TOPIC, keys: int = 20) -> None:
-        """Many events by one statement."""
+        """Insert many events with one statement."""
         self.db.execute(
             "INSERT INTO public.outbox (event_id, topic, type, key, version, data) "
             "SELECT gen_random_uuid(), %s, 'credited', 'k' || i %% %s, i, convert_to(repeat('x', 100), 'UTF8') "
@@ -177,12 +173,7 @@ class RelayHarness:
     def start(
         self, *command: str, log: Path | None = None, root: Path = ROOT, **environment: str
     ) -> subprocess.Popen[bytes]:
-        """A process with our addresses; default: a relay. It is killed at the end, if it still runs.
-
-        Args:
-            log: where its output goes.
-            root: the folder whose packages it runs.
-        """
+        """Start a process (by default a relay) from the packages in `root`. It is killed when the harness exits."""
         process = (Child if root == ROOT else subprocess.Popen)(
             [sys.executable, "-m", *(command or ("outbox", "relay"))],
             cwd=root,
@@ -197,7 +188,7 @@ class RelayHarness:
             | environment,
             stdout=log.open("ab") if log else subprocess.DEVNULL,
             stderr=subprocess.STDOUT if log else subprocess.DEVNULL,
-            start_new_session=True,  # Ctrl-C is for us, who end them
+            start_new_session=True,  # Ctrl-C reaches only the test process, which cleans up
         )
         self.processes.append(process)
         return process
@@ -209,7 +200,7 @@ class RelayHarness:
         ).fetchone()
         return int(row[0]) if row else 0
 
-    # --- what arrived ---
+    # --- results ---
 
     def key(self, stream: str = TOPIC) -> str:
         return f"{self.prefix}{{{stream}}}"
@@ -225,14 +216,14 @@ class RelayHarness:
         return [fields[b"id"].decode() for _, fields in self.redis.xrange(self.key(stream))]
 
     def pending(self) -> int:
-        """What the consumer has not acknowledged."""
+        """Count unacknowledged deliveries."""
         return int(self.redis.xpending(self.key(), ledger.name)["pending"])
 
     def length(self, stream: str = TOPIC) -> int:
         return int(self.redis.xlen(self.key(stream)))
 
     def outbox(self, stream: str = TOPIC) -> list[str]:
-        """The ids of the outbox, in positions' order."""
+        """Return the outbox's event IDs in position order."""
         rows = self.db.execute("SELECT event_id::text FROM public.outbox WHERE topic = %s ORDER BY position", (stream,))
         return [row[0] for row in rows]
 
@@ -241,13 +232,13 @@ class RelayHarness:
         return row[0] if row and len(row) == 1 else row
 
     def effects(self) -> Counter[str]:
-        """By event id, of the types that are for any order. A table of the test's own need not have a type."""
+        """Count the effects of unordered types by event ID. The table need not have a type column."""
         query = "SELECT event_id::text FROM public.effects e WHERE to_jsonb(e) ->> 'type' IS DISTINCT FROM %s"
         rows = self.db.execute(query, (LATEST,))
         return Counter(row[0] for row in rows)
 
     def violations(self, *streams: str) -> dict[str, str]:
-        """Of the promises, by all that became of what is in the outbox; `streams`: of the topic, if there are lanes."""
+        """Return the violated guarantees. Pass `streams` if the topic has lanes."""
         entries = [fields for stream in streams or (TOPIC,) for _, fields in self.redis.xrange(self.key(stream))]
         return history.violations(history_of(self.db, recorded(self.db), [*map(seen, entries)]))
 
@@ -267,7 +258,7 @@ class RelayHarness:
         return self.effects()
 
     def dead(self) -> int:
-        """Dead letters."""
+        """Count dead letters."""
         return int(self.one("SELECT count(*) FROM public.dead_letters"))
 
     def make_tables(self) -> None:
@@ -276,7 +267,7 @@ class RelayHarness:
 
 
 class QueueBench(RelayHarness):
-    """The same with jobs."""
+    """A harness for jobs."""
 
     topic, consumer = f"{QUEUE_PREFIX}{TOPIC}", ("consumer", "run", "tests.support.relay_harness:clerk")
 
@@ -288,7 +279,7 @@ class QueueBench(RelayHarness):
 
 
 def drain(relay: Relay) -> Counts:
-    """Run rounds until one does nothing; returns the sums."""
+    """Run iterations until one is idle, and return the totals."""
     total = Counts()
     while True:
         counts = relay.run_once()
@@ -302,7 +293,7 @@ def drain(relay: Relay) -> Counts:
 
 
 def version_order(entries: Sequence[dict[str, str]]) -> dict[str, list[int]]:
-    """The versions of each key as they stand in a stream, first occurrences of an event only."""
+    """Return each key's versions in stream order, ignoring duplicates."""
     seen: set[str] = set()
     versions: dict[str, list[int]] = {}
     for fields in entries:
@@ -313,7 +304,7 @@ def version_order(entries: Sequence[dict[str, str]]) -> dict[str, list[int]]:
 
 
 class DiesAfterPublish(StreamTransport):
-    """Ends the process when the server has the batch and the relay does not know it yet."""
+    """Exits the process after Redis accepts a batch, before the relay sees the reply."""
 
     def publish(self, parts: Sequence[Any]) -> Any:
         super().publish(parts)

@@ -1,4 +1,4 @@
-"""Test support: restore."""
+"""Helpers for failover and restore tests."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from outbox.relay import Relay
 from tests.support.relay_harness import drain
 from tests.support.waiting import eventually
 
-#: Copies of a server need the programs beside it.
+#: PostgreSQL installations that include pg_basebackup.
 BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
 #: Runs a test on every installed PostgreSQL version. Other tests use the newest.
 every_version = pytest.mark.parametrize("binaries", sorted(BINARIES) or [""], indirect=True)
 
 
 def drained(relay: Relay) -> None:
-    """`drain`, with a relay that has to connect anew first."""
+    """Drain a relay, retrying until it has reconnected."""
     eventually(lambda: drain(relay), ignoring=(psycopg.OperationalError,))
 
 

@@ -1,7 +1,4 @@
-"""Copies of a running PostgreSQL server, made by its own pg_basebackup: a stand-by that streams, or a restore from an archive.
-
-A copy lives in its server's directory and ends before it.
-"""
+"""Standbys and backups of a running server. Each copy lives in its primary's directory and must stop first."""
 
 from __future__ import annotations
 
@@ -15,39 +12,39 @@ import psycopg
 from outbox.embedded import PostgresServer, _as_account, _postgres_account
 from tests.support.waiting import eventually
 
-#: Of a server that is to be copied.
+#: Settings that allow replication.
 PRIMARY = {"wal_level": "replica", "max_wal_senders": "4", "hot_standby": "on", "fsync": "off"}
 
 
 def folder(server: PostgresServer, name: str) -> Path:
-    """A new folder in the server's directory that it may write."""
-    made = server.data_dir / name
-    made.mkdir()
+    """Create a directory that the server can write to."""
+    created = server.data_dir / name
+    created.mkdir()
     if account := _postgres_account():
-        os.chown(made, *account)
-    return made
+        os.chown(created, *account)
+    return created
 
 
 def base_backup(server: PostgresServer, binaries: Path, name: str) -> Path:
-    """Copy the running server; returns the directory for another one's `data_dir`. It would start as a stand-by."""
-    made = folder(server, name)
-    command = [binaries / "pg_basebackup", "-d", server.url, "-D", made / "data", "-R", "-c", "fast", "--no-sync"]
+    """Back up the server and return a `data_dir` that starts as a standby."""
+    created = folder(server, name)
+    command = [binaries / "pg_basebackup", "-d", server.url, "-D", created / "data", "-R", "-c", "fast", "--no-sync"]
     subprocess.run(command, **_as_account(_postgres_account()), cwd="/", check=True, capture_output=True)
-    return made
+    return created
 
 
 def copied(backup: Path, name: str) -> Path:
-    """Another copy of a backup that was not started yet."""
-    made = shutil.copytree(backup, backup.with_name(name), copy_function=shutil.copy)
+    """Copy a backup that has not been started."""
+    created = shutil.copytree(backup, backup.with_name(name), copy_function=shutil.copy)
     if account := _postgres_account():
-        for path in (made, *made.rglob("*")):
+        for path in (created, *created.rglob("*")):
             os.chown(path, *account)
-    (made / "data").chmod(0o700)
-    return made
+    (created / "data").chmod(0o700)
+    return created
 
 
 def hold_back(primary: PostgresServer, standby: PostgresServer) -> None:
-    """Let the stand-by have all that the primary has written, and nothing from then on."""
+    """Wait until the standby has caught up, then stop replication."""
     with psycopg.connect(primary.url, autocommit=True) as here, psycopg.connect(standby.url, autocommit=True) as there:
         row = here.execute("SELECT pg_current_wal_lsn()").fetchone()
         assert row is not None
@@ -58,7 +55,7 @@ def hold_back(primary: PostgresServer, standby: PostgresServer) -> None:
 
 
 def promote(standby: PostgresServer) -> None:
-    """Make it a primary of its own."""
+    """Promote a standby to primary."""
     with psycopg.connect(standby.url, autocommit=True) as there:
         assert _one(there, "SELECT pg_promote()")
 

@@ -20,10 +20,10 @@ class Reader:
         self.connection, self.store = harness.connect(autocommit=True), Store()
         self.rows, self.size_bytes, self.window = rows, size_bytes, START
         self.batches: list[tuple[Batch, list[str]]] = []
-        self.store.windows.force_generic_plans(self.connection)  # as the relay
+        self.store.windows.force_generic_plans(self.connection)  # as the relay does
 
     def read(self) -> list[str]:
-        """Ids of everything new."""
+        """Return the IDs of all new events."""
         return [event_id for page in self.pages() for event_id in page]
 
     def pages(self) -> list[list[str]]:
@@ -50,7 +50,7 @@ class Reader:
             if done:
                 return pages
 
-    def check_again(self) -> None:
-        """Every batch reads as it did the first time."""
+    def assert_repeatable(self) -> None:
+        """Assert that rereading each batch returns the same events."""
         for batch, ids in self.batches:
             assert [row[EVENT_ID] for row in self.store.windows.read_batch(self.connection, batch, TOPIC)] == ids

@@ -11,5 +11,5 @@ from tests.support.relay_harness import RelayHarness
 
 @pytest.fixture
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as made:
-        yield made
+    with RelayHarness(database_url, redis_url, prefix) as created:
+        yield created

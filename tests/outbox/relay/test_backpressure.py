@@ -15,37 +15,37 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 
-def test_a_long_stream_is_paused_and_goes_on_by_itself(harness: RelayHarness) -> None:
+def test_long_stream_pauses_and_resumes(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = eager_relay(harness, batch_rows=10, max_stream_length=50, observer=seen.append)
     group = ManualGroup(harness)
     ids = harness.write(200)
     harness.write(3, topic="other")
     relay()
-    assert 50 < harness.length() <= 70, "what is on its way when the limit is passed still goes out"
-    assert harness.length("other") == 3, "the others are not held up"
+    assert 50 < harness.length() <= 70, "batches in flight are still published"
+    assert harness.length("other") == 3, "other streams are unaffected"
     assert harness.one("SELECT sum(events) FROM public.outbox_batch") == 203
     assert [(m.stream, m.reason) for m in seen if isinstance(m, StreamPaused)] == [(TOPIC, "length")]
     assert relay().behind == 1
-    took: list[str] = []
+    received: list[str] = []
     waited = []
 
-    def goes_on() -> bool:
-        took.extend(group.take(30))
+    def all_received() -> bool:
+        received.extend(group.take(30))
         relay()
         (info,) = harness.redis.xinfo_groups(harness.key())  # type: ignore[misc]
         waited.append(info["lag"])
-        return len(took) >= 200
+        return len(received) >= 200
 
-    eventually(goes_on)
-    assert took == ids
-    assert max(waited) <= 70, "nor does more come when it goes on"
+    eventually(all_received)
+    assert received == ids
+    assert max(waited) <= 70, "the limit also applies after resuming"
     assert [m.reason for m in seen if isinstance(m, StreamPaused)][-1] is None
     assert relay() == Counts()
 
 
 @pytest.mark.long
-def test_o_53_full_memory_pauses_everything_and_frees_itself(
+def test_o_53_full_memory_pauses_publishing_until_trimmed(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey(settings={"maxmemory": "30mb", "maxmemory-policy": "noeviction"})
@@ -60,16 +60,16 @@ def test_o_53_full_memory_pauses_everything_and_frees_itself(
         assert share < 0.8
         assert harness.length() < len(ids)
         assert StreamPaused(TOPIC, "memory") in seen
-        took: list[str] = []
-        eventually(lambda: (took.extend(group.take(500)), relay(), len(took) >= len(ids))[2])
-        assert took == ids
+        received: list[str] = []
+        eventually(lambda: (received.extend(group.take(500)), relay(), len(received) >= len(ids))[2])
+        assert received == ids
         assert relay() == Counts()
 
 
-def test_entries_deleted_while_the_stream_is_paused_come_again_when_it_goes_on(
+def test_entries_deleted_during_a_pause_are_republished_on_resume(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
-    """Also where the server is so full that it refuses to count them."""
+    """This holds even if Redis is too full to record the missing count."""
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness:
         relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
@@ -82,7 +82,7 @@ def test_entries_deleted_while_the_stream_is_paused_come_again_when_it_goes_on(
             assert relay().behind == 1
         assert group.take() == ids[7:]
         assert relay().behind == 1
-        assert acked(harness) < 5, "three of them nobody has seen"
+        assert acked(harness) < 5, "three events were never delivered"
         harness.redis.config_set("maxmemory", 0)
         eventually(lambda: relay() == Counts())
         assert set(group.take()) >= set(ids[4:7])

@@ -31,7 +31,7 @@ def delete_both(harness: RelayHarness) -> None:
 
 
 def remake_stream(harness: RelayHarness) -> None:
-    """A consumer that finds its group gone makes it again."""
+    """Recreate the stream as a consumer does when its group is missing."""
     harness.redis.delete(harness.key())
     harness.redis.xgroup_create(harness.key(), "group", id="0", mkstream=True)
 
@@ -40,22 +40,20 @@ def break_marker(harness: RelayHarness) -> None:
     harness.redis.hset(f"{harness.key()}:relay", "batch", "nonsense")
 
 
-def test_a_long_repair_goes_on_in_the_next_rounds(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catch_up_continues_across_iterations(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay(batch_rows=1, check_seconds=60)
     harness.write(5)
     relay.run_once()
-    monkeypatch.setattr(
-        "outbox.relay.context._TIME_SLICE_SECONDS", 0.0001
-    )  # a batch a turn, or none where the machine is busy
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0001)  # at most one batch per slice
     harness.redis.delete(harness.key())
     relay._context.marker_check.trigger()
     repaired = [relay.run_once().repaired for _ in range(100)]
     assert sum(repaired) == 5
-    assert max(repaired) == 1, "others have their turn between"
+    assert max(repaired) == 1, "catch-up yields after each batch"
     assert harness.ids() == harness.outbox()
 
 
-def test_a_long_repair_is_no_standstill(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catch_up_updates_the_heartbeat(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[int] = []
     relay = harness.relay(batch_rows=1)
     harness.write(5)
@@ -68,8 +66,8 @@ def test_a_long_repair_is_no_standstill(harness: RelayHarness, monkeypatch: pyte
     assert steps == [1, 2, 3, 4, 5]
 
 
-def test_a_sealed_batch_that_nobody_published_is_published(harness: RelayHarness) -> None:
-    """As when a relay dies between the two."""
+def test_sealed_but_unpublished_batch_is_recovered(harness: RelayHarness) -> None:
+    """Simulates a crash between sealing and publishing."""
 
     class Unreachable(StreamTransport):
         def publish(self, parts: Sequence[Any]) -> Any:
@@ -86,7 +84,7 @@ def test_a_sealed_batch_that_nobody_published_is_published(harness: RelayHarness
 
 @pytest.mark.parametrize("lose", [delete_marker, delete_stream, delete_both, remake_stream, break_marker])
 @pytest.mark.parametrize("fresh", [False, True], ids=["same relay", "new relay"])
-def test_whatever_is_lost_is_published_again(
+def test_lost_stream_or_marker_is_republished(
     harness: RelayHarness, lose: Callable[[RelayHarness], None], fresh: bool
 ) -> None:
     relay = harness.relay(batch_rows=3)
@@ -103,19 +101,19 @@ def test_whatever_is_lost_is_published_again(
     assert relay.run_once() == Counts()
 
 
-def test_a_loss_is_found_by_the_next_publish_too(harness: RelayHarness) -> None:
+def test_publish_detects_a_lost_stream(harness: RelayHarness) -> None:
     relay = harness.relay(check_seconds=60)
     harness.write(5)
     drain(relay)
     remake_stream(harness)
     harness.write(5)
-    relay.run_once()  # the compare-and-set refuses, and asks for a look
+    relay.run_once()  # the compare-and-set fails and triggers a marker check
     drain(relay)
     assert harness.ids() == harness.outbox()
 
 
-def test_an_older_marker_is_gone_on_from(harness: RelayHarness) -> None:
-    """As after a failover to a replica that was behind: stream and marker of an earlier moment."""
+def test_catch_up_resumes_from_an_older_marker(harness: RelayHarness) -> None:
+    """Simulates a failover to a lagging Redis replica."""
     relay = harness.relay(batch_rows=3)
     harness.write(6)
     drain(relay)
@@ -129,7 +127,7 @@ def test_an_older_marker_is_gone_on_from(harness: RelayHarness) -> None:
     assert harness.ids() == harness.outbox()
 
 
-def test_a_stream_that_rests_before_too_large_a_batch_gets_back_what_redis_lost(
+def test_data_loss_is_repaired_during_oversized_batch_backoff(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.catch_up._BACKOFF_FACTOR", 10**9)
@@ -146,13 +144,13 @@ def test_a_stream_that_rests_before_too_large_a_batch_gets_back_what_redis_lost(
     harness.write()
     for _ in range(5):
         drain(relay)
-    assert tried == [2, 2], "sealed, and once more"
+    assert tried == [2, 2], "one publish and one catch-up attempt"
     harness.redis.delete(harness.key())
     drain(relay)
     assert harness.ids() == ids
 
 
-def test_a_stream_with_too_large_a_batch_rests_the_longer_the_longer_a_try_takes(
+def test_oversized_batch_backoff_scales_with_attempt_duration(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     relay = harness.relay(check_seconds=0.01)
@@ -173,12 +171,12 @@ def test_a_stream_with_too_large_a_batch_rests_the_longer_the_longer_a_try_takes
         return len(tried) == 4
 
     eventually(has_tried_again)
-    assert min(after - before for before, after in pairwise(tried[1:])) > 0.22  # the first was of a batch just sealed
+    assert min(after - before for before, after in pairwise(tried[1:])) > 0.22  # backoff starts with catch-up
     monkeypatch.setattr(relay._context.transport, "publish", publish)
     eventually(lambda: relay.run_once() and harness.length() == 1)
 
 
-def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(harness: RelayHarness) -> None:
+def test_lost_stream_is_republished_from_the_slowest_group(harness: RelayHarness) -> None:
     relay, group, slow = eager_relay(harness, batch_rows=2), ManualGroup(harness), ManualGroup(harness, "slow")
     ids = harness.write(10)
     relay()
@@ -188,11 +186,11 @@ def test_a_stream_that_was_lost_is_published_again_from_the_slowest_group_on(har
     harness.redis.delete(harness.key(), f"{harness.key()}:relay")
     assert relay() == Counts(repaired=6)
     assert harness.ids() == ids[4:]
-    assert (acked(harness), acked(harness, "slow")) == (5, 2), "what was acknowledged stays so"
+    assert (acked(harness), acked(harness, "slow")) == (5, 2), "stored progress is retained"
     assert relay() == Counts()
 
 
-def test_a_stream_that_nobody_needs_any_more_is_not_published_again(harness: RelayHarness) -> None:
+def test_fully_acknowledged_stream_is_not_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)
     harness.write(5)
     relay()
@@ -207,7 +205,7 @@ def test_a_stream_that_nobody_needs_any_more_is_not_published_again(harness: Rel
     assert relay() == Counts()
 
 
-def test_a_new_relay_knows_the_groups_of_the_last_one(harness: RelayHarness) -> None:
+def test_new_relay_uses_stored_group_progress(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
     relay()
@@ -218,21 +216,21 @@ def test_a_new_relay_knows_the_groups_of_the_last_one(harness: RelayHarness) -> 
     assert harness.ids() == ids[4:]
 
 
-def test_a_stream_that_a_stranger_deleted_and_filled_is_published_again(harness: RelayHarness) -> None:
+def test_externally_replaced_stream_is_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)
     ids = harness.write(3)
     relay()
     with harness.redis.pipeline() as pipeline:
         pipeline.delete(harness.key())
         for _ in range(5):
-            pipeline.xadd(harness.key(), {"id": "stranger's"})
+            pipeline.xadd(harness.key(), {"id": "external"})
         pipeline.execute()
     relay()
     group = ManualGroup(harness, "another")
     assert group.take()[-3:] == ids
 
 
-def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(harness: RelayHarness) -> None:
+def test_lost_but_acknowledged_stream_is_not_behind(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay, group = eager_relay(harness, observer=seen.append), ManualGroup(harness)
     harness.write(5)
@@ -245,14 +243,14 @@ def test_a_lost_stream_of_which_nobody_needs_anything_is_not_behind(harness: Rel
     assert not [m for m in seen if isinstance(m, StreamBehind)]
 
 
-def test_a_stream_made_anew_by_its_consumer_is_published_again(harness: RelayHarness) -> None:
+def test_stream_recreated_by_a_consumer_is_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
     relay()
     harness.redis.delete(harness.key())
     group.transport.open(GROUP, [TOPIC])
     state = harness.relay(trim_seconds=0.001, check_seconds=60)
-    state._load()  # the groups are looked at before the markers
+    state._load()  # inspect the groups before the markers are checked
     state._inspector.run(Counts())
     assert acked(harness) == 0
     relay()

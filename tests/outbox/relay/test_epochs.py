@@ -27,7 +27,7 @@ from tests.support.waiting import eventually
 def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
     harness: RelayHarness, empty_database_url: str
 ) -> None:
-    """PostgreSQL went back: a copy of the database before the last batches, and the original still alive."""
+    """A restored copy lacks the last batches, and the original database is still running."""
     harness.write(4)
     old = harness.relay()
     drain(old)
@@ -49,7 +49,7 @@ def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
         assert harness.ids()[length:] == more
 
 
-def test_one_epoch_for_a_timeline_however_many_relays_see_it(harness: RelayHarness) -> None:
+def test_concurrent_relays_open_one_epoch_per_timeline(harness: RelayHarness) -> None:
     store = Store()
     assert not store.epochs.follow_timeline(harness.db)
     harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
@@ -60,7 +60,7 @@ def test_one_epoch_for_a_timeline_however_many_relays_see_it(harness: RelayHarne
     assert harness.one("SELECT count(*), count(DISTINCT timeline) FROM public.outbox_epoch") == (2, 2)
 
 
-def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(harness: RelayHarness) -> None:
+def test_unknown_timeline_opens_no_epoch(harness: RelayHarness) -> None:
     role = f"relay_{secrets.token_hex(4)}"
     harness.db.execute(f"CREATE ROLE {role}; GRANT SELECT, INSERT ON public.outbox_epoch TO {role}")
     harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
@@ -72,12 +72,12 @@ def test_a_server_that_does_not_say_its_timeline_begins_no_epoch(harness: RelayH
         Store().epochs.open(harness.db, 2)
         harness.db.execute("RESET ROLE")
         assert harness.one("SELECT epoch, timeline FROM public.outbox_epoch ORDER BY epoch DESC LIMIT 1") == (2, None)
-        assert Store().epochs.follow_timeline(harness.db), "it says so again, and nobody knows what was in between"
+        assert Store().epochs.follow_timeline(harness.db), "the timeline may have changed while it was unknown"
     finally:
         harness.db.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
+def test_lost_events_are_reported_once_up_to_the_scan_limit(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.lost_events._MAX_COMPARED", 3)
@@ -105,12 +105,12 @@ def test_what_postgresql_lost_is_reported_once_and_no_more_than_was_looked_at(
         drain(relay)
         drain(restored.relay())
         assert set(restored.ids()) == {*lost, *restored.outbox()}
-    (said,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
-    assert (said.stream, said.events, said.ids) == (TOPIC, 3, lost[:1:-1])  # type: ignore[attr-defined]
-    assert "at least 3" in said.getMessage()
+    (logged,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert (logged.stream, logged.events, logged.ids) == (TOPIC, 3, lost[:1:-1])  # type: ignore[attr-defined]
+    assert "at least 3" in logged.getMessage()
 
 
-def test_of_what_a_stream_holds_only_what_the_outbox_lacks_is_lost(
+def test_only_events_missing_from_the_outbox_are_reported_lost(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[Measurement] = []
@@ -123,12 +123,12 @@ def test_of_what_a_stream_holds_only_what_the_outbox_lacks_is_lost(
         restored.restore(harness)
         restored.write(id=uuid.UUID(ids[0]))
         drain(restored.relay(observer=seen.append))
-    (said,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
-    assert (said.events, {*said.ids}) == (2, {*ids[1:]})  # type: ignore[attr-defined]
+    (logged,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert (logged.events, {*logged.ids}) == (2, {*ids[1:]})  # type: ignore[attr-defined]
     assert [m for m in seen if isinstance(m, EventsLost)] == [EventsLost(TOPIC, 2)]
 
 
-def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing(
+def test_slow_lost_event_scan_does_not_block_publishing(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.lost_events._SCAN_TIMEOUT_SECONDS", 0.3)
@@ -141,22 +141,22 @@ def test_an_outbox_too_large_to_look_for_lost_events_does_not_hold_up_publishing
     ):
         restored.restore(harness)
         ids = restored.write(2) + restored.write(1, topic="other")
-        relay, looked = restored.relay(), list[int]()
+        relay, scans = restored.relay(), list[int]()
 
         def known(connection: Connection, published: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-            looked.append(len(published))
+            scans.append(len(published))
             connection.execute("SELECT pg_sleep(3600)")
             return set()
 
         monkeypatch.setattr(relay._context.store.events, "existing_ids", known)
         drain(relay)
         assert set(ids) <= {*restored.ids(), *restored.ids("other")}
-    assert len(looked) == 1
-    said = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
-    assert {(r.stream, r.events) for r in said} == {(TOPIC, None), ("other", None)}  # type: ignore[attr-defined]
+    assert len(scans) == 1
+    logged = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
+    assert {(r.stream, r.events) for r in logged} == {(TOPIC, None), ("other", None)}  # type: ignore[attr-defined]
 
 
-def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(harness: RelayHarness) -> None:
+def test_relay_adopts_an_epoch_opened_by_another_relay(harness: RelayHarness) -> None:
     first = harness.relay()
     harness.write()
     drain(first)
@@ -168,10 +168,10 @@ def test_a_relay_goes_on_in_the_epoch_that_another_has_begun(harness: RelayHarne
     assert first.run_once() == Counts(sealed=1, published=1)
 
 
-def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so(
+def test_stream_of_another_outbox_is_untouched_until_new_epoch(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two services share a Redis, and a topic by accident: the first one goes on, and so do the other's other topics."""
+    """Two services accidentally share a topic. The owner and all other topics are unaffected."""
     harness.write(4)
     first = harness.relay()
     drain(first)
@@ -186,13 +186,13 @@ def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so
                 second.run_once()
         assert other.ids("elsewhere") == elsewhere
         assert harness.redis.hgetall(f"{harness.key()}:relay") == left
-        (said,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "stream_failed"]
-        assert "OUTBOX_KEY_PREFIX" in said
+        (logged,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "stream_failed"]
+        assert "OUTBOX_KEY_PREFIX" in logged
         harness.write(2)
         first._context.marker_check.trigger()
         assert drain(first).published == 2
         assert harness.ids() == harness.outbox()
-        # It is to take the first one's place.
+        # The operator transfers ownership.
         operations.new_epoch(other.settings())
         for _ in range(3):
             second.run_once()
@@ -206,10 +206,8 @@ def test_a_stream_that_another_outbox_fills_is_left_alone_until_a_person_says_so
 
 
 @pytest.mark.long
-def test_relays_do_not_wait_for_one_that_freezes_while_it_adopts_an_outbox(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It has locked them out. PostgreSQL ends its session, and when it goes on, it begins anew."""
+def test_frozen_adoption_does_not_block_other_relays(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PostgreSQL terminates the session that holds the lock, and the resulting error is retryable."""
 
     def freeze(connection: Connection, _schema: str) -> bool:
         here = "SELECT FROM pg_stat_activity WHERE pid = %s"
@@ -226,7 +224,7 @@ def test_relays_do_not_wait_for_one_that_freezes_while_it_adopts_an_outbox(
     assert drain(harness.relay()).published == 3
 
 
-def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(harness: RelayHarness) -> None:
+def test_new_epoch_skips_acknowledged_events(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     harness.write(4)
     relay()
@@ -243,7 +241,7 @@ def test_a_new_epoch_brings_nothing_that_everybody_has_acknowledged(harness: Rel
     assert group.take() == [new]
 
 
-def test_a_new_epoch_brings_nothing_of_a_stream_that_nobody_reads(harness: RelayHarness) -> None:
+def test_new_epoch_skips_streams_without_groups(harness: RelayHarness) -> None:
     harness.write(4)
     eager_relay(harness)()
     harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")

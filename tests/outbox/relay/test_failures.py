@@ -19,7 +19,7 @@ from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-def test_a_stream_of_the_wrong_type_holds_no_other_back(harness: RelayHarness) -> None:
+def test_wrong_key_type_does_not_block_other_streams(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = harness.relay(observer=seen.append, check_seconds=60)
     harness.redis.set(harness.key("bad"), "x")
@@ -37,10 +37,10 @@ def test_a_stream_of_the_wrong_type_holds_no_other_back(harness: RelayHarness) -
     assert any(isinstance(m, StreamBehind) and m.stream == "bad" for m in seen)
 
 
-def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
+def test_oversized_event_does_not_block_other_streams(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
-    size = 2**20  # the least that proto-max-bulk-len can be, and the largest payload that a Writer takes
+    size = 2**20  # the minimum proto-max-bulk-len and the Writer's maximum payload
     with RelayHarness(database_url, own_valkey(settings={"proto-max-bulk-len": str(size)}).url) as harness:
         relay = harness.relay(check_seconds=0.02)
         huge = {"topic": "huge", "payload": "x" * (size - 2)}
@@ -59,9 +59,7 @@ def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
         assert not any(event_id in caplog.text for event_id in together), "no single event is too large"
         harness.redis.config_set("proto-max-bulk-len", 2 * size)
         eventually(lambda: relay.run_once() and harness.ids("huge") == following + together)
-        harness.redis.config_set(
-            "proto-max-bulk-len", size
-        )  # which the relay learns when it is refused, with its connection or without
+        harness.redis.config_set("proto-max-bulk-len", size)  # the relay detects this at the next rejection
         harness.write(3, topic="huge", payload="x" * (size // 2 - 100))
         later = others[2] + harness.write(topic="later")
         eventually(lambda: relay.run_once() and harness.ids("later") == later, ignoring=(TransportUnavailable,))
@@ -69,24 +67,22 @@ def test_an_event_that_redis_cannot_take_holds_no_other_stream_back(
         eventually(lambda: relay.run_once() and relay._failures.codes == {"huge": "TooLarge"})
 
 
-def test_why_a_stream_fails_is_said_once_and_again_when_it_changes(
-    harness: RelayHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_stream_failure_is_logged_once_per_error_code(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     relay = harness.relay()
     for code in ("WRONGTYPE", "WRONGTYPE", "NOPERM", "NOPERM"):
-        relay._failures.record("accounts", StreamUnusable(f"told {code}", code))
-    told = [record.getMessage().partition("told ")[2] for record in caplog.records]
-    assert told == ["WRONGTYPE", "NOPERM"]
+        relay._failures.record("accounts", StreamUnusable(f"logged {code}", code))
+    logged = [record.getMessage().partition("logged ")[2] for record in caplog.records]
+    assert logged == ["WRONGTYPE", "NOPERM"]
 
 
-def test_a_stream_whose_last_id_is_taken_goes_on_when_it_is_deleted(
+def test_stream_with_exhausted_ids_recovers_after_deletion(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay, ids = eager_relay(harness), harness.write(20)
     relay()
     assert len(harness.consume()) == 20
     relay()
-    harness.redis.xadd(harness.key(), {"by": "a stranger"}, id="18446744073709551615-18446744073709551615")
+    harness.redis.xadd(harness.key(), {"by": "external"}, id="18446744073709551615-18446744073709551615")
     ids += harness.write(5)
     harness.write(5, topic="other")
     assert relay().behind == 1
@@ -98,12 +94,12 @@ def test_a_stream_whose_last_id_is_taken_goes_on_when_it_is_deleted(
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
-def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(harness: RelayHarness) -> None:
-    """Nothing is published to them that would show that they can be used again."""
+def test_health_recovers_when_idle_streams_are_fixed_or_removed(harness: RelayHarness) -> None:
+    """Idle streams have no successful publish that would clear the failure."""
     harness.db.execute(
-        "INSERT INTO public.outbox_group (stream, name, acked) VALUES ('mended', 'a', 0), ('gone', 'a', 0)"
+        "INSERT INTO public.outbox_group (stream, name, acked) VALUES ('fixed', 'a', 0), ('gone', 'a', 0)"
     )
-    for stream in ("mended", "gone"):
+    for stream in ("fixed", "gone"):
         harness.redis.set(harness.key(stream), "no stream")
     relay = harness.relay(trim_seconds=0.01)
 
@@ -113,9 +109,9 @@ def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(harness: RelayH
     running = threading.Thread(target=relay.run)
     running.start()
     try:
-        eventually(lambda: "gone: WRONGTYPE" in why() and "mended: WRONGTYPE" in why())
-        harness.redis.delete(harness.key("mended"))
-        eventually(lambda: "gone: WRONGTYPE" in why() and "mended" not in why())
+        eventually(lambda: "gone: WRONGTYPE" in why() and "fixed: WRONGTYPE" in why())
+        harness.redis.delete(harness.key("fixed"))
+        eventually(lambda: "gone: WRONGTYPE" in why() and "fixed" not in why())
         harness.db.execute("DELETE FROM public.outbox_group WHERE stream = 'gone'")
         eventually(lambda: not why())
     finally:
@@ -123,9 +119,7 @@ def test_a_relay_is_well_again_when_no_idle_stream_is_in_its_way(harness: RelayH
         running.join()
 
 
-def test_a_relay_is_well_again_when_a_stream_can_be_looked_at_again(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_health_recovers_when_inspection_succeeds(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     refuses, inspect = threading.Event(), StreamTransport.inspect
 
     def inspected(*arguments: Any, **options: Any) -> Any:

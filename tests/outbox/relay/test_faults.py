@@ -1,4 +1,4 @@
-"""Relays that are killed, paused, doubled, and cut off from their replies, each a process of its own where it can be."""
+"""Relays that are killed, paused, run concurrently or lose replies."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from tests.support.waiting import eventually
 
 @pytest.fixture
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as made:
-        made.make_tables()
-        yield made
+    with RelayHarness(database_url, redis_url, prefix) as created:
+        created.make_tables()
+        yield created
 
 
-def test_o_04_three_relays_of_which_one_is_paused_twice(harness: RelayHarness) -> None:
-    """Paused for the time of twenty transactions, and not surely with a batch in hand: for that see the next test."""
+def test_o_04_paused_relays_preserve_order(harness: RelayHarness) -> None:
+    """Each pause lasts twenty transactions. The next test pauses with a batch in flight."""
     relays = [harness.start(OUTBOX_BATCH_ROWS="5") for _ in range(3)]
     eventually(lambda: harness.relays_connected() == 3)
     for version in range(1, 101):
@@ -44,7 +44,7 @@ def test_o_04_three_relays_of_which_one_is_paused_twice(harness: RelayHarness) -
         if version in (30, 60):
             wanted = min(harness.length() + 1, 2 * version)
             eventually(lambda wanted=wanted: harness.length() >= wanted)
-            relays[version // 30 - 1].send_signal(signal.SIGSTOP)  # somewhere in the middle of its work, or standing by
+            relays[version // 30 - 1].send_signal(signal.SIGSTOP)  # active or standing by
         if version in (50, 80):
             relays[0 if version == 50 else 1].send_signal(signal.SIGCONT)
     eventually(lambda: harness.length() == 200)
@@ -55,8 +55,8 @@ def test_o_04_three_relays_of_which_one_is_paused_twice(harness: RelayHarness) -
     assert all(process.poll() is None for process in relays)
 
 
-class Held(StreamTransport):
-    """Its first publish waits until it is let go: the batch is sealed, and in hand."""
+class BlockingTransport(StreamTransport):
+    """Blocks the first publish until `go` is set."""
 
     def __init__(self, client: Any, prefix: str) -> None:
         super().__init__(client, prefix)
@@ -70,7 +70,7 @@ class Held(StreamTransport):
 
 
 def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> None:
-    """Twice. The other relay publishes what the paused one holds, and goes on; what comes late is not added."""
+    """Another relay publishes the batch, and the late publish adds no duplicates."""
 
     def record_versions(first: int, last: int) -> None:
         for version in range(first, last + 1):
@@ -80,14 +80,14 @@ def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> 
 
     other = harness.relay(batch_rows=5)
     for first in (1, 51):
-        held = Held(harness.redis, harness.prefix)
+        held = BlockingTransport(harness.redis, harness.prefix)
         paused = harness.relay(transport=held, batch_rows=5)
         record_versions(first, first + 24)
         with ThreadPoolExecutor(1) as pool:
             draining = pool.submit(eventually, lambda: drain(paused) and held.holding.is_set())  # noqa: B023
             try:
                 assert held.holding.wait(60)
-                eventually(lambda: drain(other) and harness.ids() == harness.outbox())  # it may stand by for a round
+                eventually(lambda: drain(other) and harness.ids() == harness.outbox())  # may stand by once
                 record_versions(first + 25, first + 49)
                 eventually(lambda: drain(other) and harness.ids() == harness.outbox())
             finally:
@@ -100,13 +100,13 @@ def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> 
     assert harness.dead() == 0
 
 
-def test_o_09_killed_after_publishing_before_it_knew(harness: RelayHarness) -> None:
+def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -> None:
     for _ in range(5):
         harness.write()
         dying = harness.start("tests.support.relay_harness")
         assert dying.wait(60) == 9
     drain(harness.relay())
-    assert harness.ids() == harness.outbox()  # the marker told each successor what was there already
+    assert harness.ids() == harness.outbox()  # the marker prevents duplicates
     assert harness.consume() == Counter(dict.fromkeys(harness.outbox(), 1))
 
 
@@ -143,24 +143,21 @@ def test_o_10_four_relays_publish_nothing_twice(harness: RelayHarness) -> None:
 @pytest.mark.parametrize("retries", [0, 3], ids=["our client", "a client that retries"])
 @pytest.mark.long
 def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeyServer], retries: int) -> None:
-    """Every tenth publish reaches the server, and its reply is lost with the connection. Without the part about jobs.
-
-    Our client does not retry, so that the relay looks what is there; one that retries sends the whole publish again.
-    """
+    """Every tenth publish loses its reply. The default client rereads the marker; a retrying client resends."""
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness, Proxy(port_of(server.url)) as proxy:
         address = through(proxy, server.url)
         if retries:
-            lost_on_the_way = [redis.ConnectionError, redis.TimeoutError]
+            network_errors = [redis.ConnectionError, redis.TimeoutError]
             client = redis.Redis.from_url(
-                address, socket_timeout=5, retry=Retry(NoBackoff(), retries), retry_on_error=lost_on_the_way
+                address, socket_timeout=5, retry=Retry(NoBackoff(), retries), retry_on_error=network_errors
             )
             transport = StreamTransport(client)
         else:
             transport = harness.transport(address)
         relay = harness.relay(transport=transport, batch_rows=2, check_seconds=60)
         harness.write(400)
-        # Only what publishes carries the events' types; looks at the marker do not.
+        # Only publish commands contain the event type.
         proxy.cut_at(b"credited", lambda number: "after" if number % 10 == 0 else None)
         lost = 0
 
@@ -183,10 +180,10 @@ def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeySe
 
 @pytest.mark.long
 @pytest.mark.parametrize("published", [False, True], ids=["idle", "with a publish under way"])
-def test_sigterm_ends_a_relay_whose_redis_hangs(
+def test_sigterm_stops_the_relay_while_redis_hangs(
     database_url: str, own_valkey: Callable[..., ValkeyServer], published: bool
 ) -> None:
-    """Within OUTBOX_REDIS_TIMEOUT_SECONDS and one more: it waits for the answer at hand, and for no other one."""
+    """The pending request times out after OUTBOX_REDIS_TIMEOUT_SECONDS."""
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness:
         try:
@@ -206,7 +203,7 @@ def test_sigterm_ends_a_relay_whose_redis_hangs(
 
 
 def test_relays_in_threads_race_for_every_batch(harness: RelayHarness) -> None:
-    """No process start in the way: four relays loop without a pause while writers write; order is that of commits."""
+    """Four relays poll continuously during writes, and commit order is preserved."""
     done, failures = threading.Event(), []
 
     def loop() -> None:

@@ -18,52 +18,50 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-@pytest.mark.parametrize(("seconds", "in_one_round"), [(60, 3), (0, 1)])
-def test_the_groups_of_all_streams_are_looked_at_in_turns(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, seconds: float, in_one_round: int
+@pytest.mark.parametrize(("seconds", "per_iteration"), [(60, 3), (0, 1)])
+def test_inspection_covers_all_streams_in_time_slices(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, seconds: float, per_iteration: int
 ) -> None:
     relay = harness.relay(trim_seconds=60)
     for topic in ("one", "two", "three"):
         harness.write(topic=topic)
     drain(relay)
-    asked, inspect = list[str](), relay._context.transport.inspect
+    inspected, inspect = list[str](), relay._context.transport.inspect
 
     def note(name: str, **options: Any) -> Any:
-        asked.append(name)
+        inspected.append(name)
         return inspect(name, **options)
 
     monkeypatch.setattr(relay._context.transport, "inspect", note)
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", seconds)
     relay._inspector.timer.trigger()
     relay.run_once()
-    assert len(asked) == in_one_round
+    assert len(inspected) == per_iteration
     for _ in range(4):
         relay.run_once()
-    assert sorted(asked) == ["one", "three", "two"]
+    assert sorted(inspected) == ["one", "three", "two"]
 
 
-def test_a_server_that_goes_while_groups_are_looked_at_is_not_asked_for_each_stream(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_inspection_stops_when_redis_is_unavailable(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay()
     harness.write(topic="one")
     harness.write(topic="another")
     drain(relay)
-    asked = []
+    inspected = []
 
     def inspect(name: str, **_: object) -> None:
-        asked.append(name)
+        inspected.append(name)
         raise TransportUnavailable("gone", "ConnectionError")
 
     monkeypatch.setattr(relay._context.transport, "inspect", inspect)
     relay._inspector.timer.trigger()
     with pytest.raises(TransportUnavailable, match="gone"):
         relay.run_once()
-    assert len(asked) == 1
+    assert len(inspected) == 1
 
 
 @pytest.mark.parametrize("how", ["XDEL", "XTRIM"])
-def test_entries_that_a_stranger_deletes_before_they_are_delivered_come_again(harness: RelayHarness, how: str) -> None:
+def test_externally_deleted_entries_are_republished(harness: RelayHarness, how: str) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(10)
     relay()
@@ -80,16 +78,16 @@ def test_entries_that_a_stranger_deletes_before_they_are_delivered_come_again(ha
     assert relay() == Counts(), "repaired once"
 
 
-def test_a_stranger_who_trims_again_and_again_costs_little(harness: RelayHarness) -> None:
-    """What comes again is what came since the last look, however long he goes on."""
+def test_repeated_external_trimming_causes_bounded_republishing(harness: RelayHarness) -> None:
+    """Only events since the last inspection are republished."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
-    looks = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
+    inspecting = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
     for number in range(60):
         harness.write(4)
         if number % 3:
-            harness.write(topic="another")  # so that batches of the stream do not follow each other
+            harness.write(topic="another")  # creates gaps in the stream's batch numbers
         time.sleep(0.002)
-        looks.run_once()
+        inspecting.run_once()
         group.take()
         harness.redis.xtrim(harness.key(), maxlen=12, approximate=False)
     relay()
@@ -100,8 +98,8 @@ def test_a_stranger_who_trims_again_and_again_costs_little(harness: RelayHarness
     assert acked(harness) >= newest
 
 
-def test_a_new_group_gets_what_a_stranger_trimmed_that_others_had_acknowledged(harness: RelayHarness) -> None:
-    """Also where the stream has been repaired before, and what that brought is whole."""
+def test_new_group_receives_entries_trimmed_after_a_repair(harness: RelayHarness) -> None:
+    """This holds even if the entries of an earlier repair are intact."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
     relay()
@@ -115,11 +113,9 @@ def test_a_new_group_gets_what_a_stranger_trimmed_that_others_had_acknowledged(h
     assert set(late.take()) == set(ids)
 
 
-@pytest.mark.parametrize("who", ["one relay", "two by turns", "another each time"])
-def test_what_is_new_never_passes_what_a_stranger_deleted(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, who: str
-) -> None:
-    """That is published again in many turns, and between them relays seal more, or die."""
+@pytest.mark.parametrize("who", ["one relay", "two alternating", "another each time"])
+def test_new_events_do_not_interrupt_a_repair(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
+    """Republishing takes many time slices, between which relays seal more events or exit."""
 
     def another() -> None:
         relay = harness.relay(batch_rows=2)
@@ -127,29 +123,29 @@ def test_what_is_new_never_passes_what_a_stranger_deleted(
         relay.close()
 
     new = who == "another each time"
-    relays = [another if new else eager_relay(harness, batch_rows=2) for _ in range(2 if who == "two by turns" else 1)]
+    relays = [
+        another if new else eager_relay(harness, batch_rows=2) for _ in range(2 if who == "two alternating" else 1)
+    ]
     group = ManualGroup(harness)
     ids = harness.write(20)
     for relay in relays:
         relay()
-    monkeypatch.setattr(
-        "outbox.relay.context._TIME_SLICE_SECONDS", 0.0005
-    )  # a batch a turn, or none where the machine is busy
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0005)  # at most one batch per slice
     harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)
-    took: list[str] = []
+    received: list[str] = []
 
-    def all_are_here() -> bool:
+    def all_received() -> bool:
         ids.extend(harness.write(1) if len(ids) < 30 else ())
         relays.append(relays.pop(0))
         relays[-1]()
-        took.extend(group.take())
-        return len(ids) == 30 and set(took) >= set(ids)
+        received.extend(group.take())
+        return len(ids) == 30 and set(received) >= set(ids)
 
-    eventually(all_are_here)
+    eventually(all_received)
 
 
-def test_what_an_older_copy_of_a_stream_lacks_comes_before_what_is_new(harness: RelayHarness) -> None:
-    """Also where the relay first notices that a stranger has deleted entries that nobody needs."""
+def test_restored_stream_catches_up_before_new_events(harness: RelayHarness) -> None:
+    """This holds even if the relay first detects the deletion of acknowledged entries."""
     relay, group = harness.relay(trim_seconds=0.001, check_seconds=60), ManualGroup(harness)
     harness.write(3)
     relay.run_once()
@@ -171,7 +167,7 @@ def test_what_an_older_copy_of_a_stream_lacks_comes_before_what_is_new(harness: 
     assert group.take() == ids
 
 
-def test_deleting_what_everybody_has_acknowledged_publishes_nothing(harness: RelayHarness) -> None:
+def test_deleting_acknowledged_entries_republishes_nothing(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)
     harness.write(5)
     relay()
@@ -186,7 +182,7 @@ def test_deleting_what_everybody_has_acknowledged_publishes_nothing(harness: Rel
     assert acked(harness) == 2
 
 
-def test_a_new_group_gets_what_a_stranger_deleted_before_anybody_had_seen_it(harness: RelayHarness) -> None:
+def test_new_group_receives_entries_deleted_before_its_discovery(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
     relay()
@@ -198,7 +194,7 @@ def test_a_new_group_gets_what_a_stranger_deleted_before_anybody_had_seen_it(har
     assert late.take() == ids
 
 
-def test_a_stand_by_that_finds_entries_missing_does_not_forget_them(harness: RelayHarness) -> None:
+def test_standby_relay_repairs_missing_entries(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(4)
     relay()
@@ -208,7 +204,7 @@ def test_a_stand_by_that_finds_entries_missing_does_not_forget_them(harness: Rel
     relay_alone = harness.relay(batch_rows=2, trim_seconds=3600)
     drain(relay_alone)
     harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)
-    behind._inspector.run(Counts())  # it believes in an older marker
+    behind._inspector.run(Counts())  # its cached marker is stale
     drain(harness.relay())
     assert set(group.take()) == set(ids)
 
@@ -216,7 +212,9 @@ def test_a_stand_by_that_finds_entries_missing_does_not_forget_them(harness: Rel
 @pytest.mark.parametrize(
     "groups", [(), (GROUP,), (GROUP, "new")], ids=["no group", "a new one", "a new one beside one that is done"]
 )
-def test_entries_trimmed_before_a_group_is_known_come_again(harness: RelayHarness, groups: tuple[str, ...]) -> None:
+def test_entries_trimmed_before_a_group_is_known_are_republished(
+    harness: RelayHarness, groups: tuple[str, ...]
+) -> None:
     relay = eager_relay(harness, batch_rows=2)
     ids = harness.write(6)
     relay()
@@ -232,7 +230,7 @@ def test_entries_trimmed_before_a_group_is_known_come_again(harness: RelayHarnes
 
 
 def test_a_replay_does_not_hide_that_entries_are_missing(harness: RelayHarness) -> None:
-    """What somebody does who has trimmed too much, before the relay has looked."""
+    """An operator trims too much and replays before the next inspection."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(10)
     relay()
@@ -243,11 +241,11 @@ def test_a_replay_does_not_hide_that_entries_are_missing(harness: RelayHarness) 
     with opened(settings) as (store, connection, transport):
         list(replay(store, connection, transport, settings, Selection(ids=(uuid.UUID(ids[0]),))))
     relay()
-    assert set(group.take()) == {*ids} - {ids[1]}, "what is not acknowledged, and what was replayed"
+    assert set(group.take()) == {*ids} - {ids[1]}, "the unacknowledged and the replayed events"
 
 
-def test_many_streams_are_looked_after_in_turns(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between two turns what is new is published."""
+def test_inspection_alternates_with_publishing(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """New events are published between time slices."""
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0)
     topics = [f"t{n}" for n in range(5)]
     for topic in topics:

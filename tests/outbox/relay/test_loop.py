@@ -22,7 +22,7 @@ from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-def test_counts_of_a_round(harness: RelayHarness) -> None:
+def test_run_once_returns_counts(harness: RelayHarness) -> None:
     relay = harness.relay(batch_rows=4)
     assert relay.run_once() == Counts()
     harness.write(10)
@@ -33,7 +33,7 @@ def test_counts_of_a_round(harness: RelayHarness) -> None:
     assert relay.run_once() == Counts(repaired=10)
 
 
-def test_streams_are_looked_at_however_much_is_new(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_does_not_starve_marker_checks(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
     relay = harness.relay(batch_rows=1, check_seconds=0.001)
     harness.write(50)
@@ -45,7 +45,7 @@ def test_streams_are_looked_at_however_much_is_new(harness: RelayHarness, monkey
     ("counts", "pause"),
     [(Counts(standing_by=True), 7), (Counts(sealed=1), 0.01), (Counts(repaired=1), 0.01), (Counts(), 0.5)],
 )
-def test_a_relay_looks_again_soon_where_there_was_something(
+def test_poll_interval_depends_on_activity(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
 ) -> None:
     relay = harness.relay(check_seconds=7, poll_min_seconds=0.01, poll_max_seconds=0.5)
@@ -63,7 +63,7 @@ def test_a_relay_looks_again_soon_where_there_was_something(
     assert pauses == [pause]
 
 
-def test_what_is_closed_leaves_no_session(harness: RelayHarness) -> None:
+def test_close_disconnects_from_postgresql(harness: RelayHarness) -> None:
     relay = harness.relay()
     relay.run_once()
     connection = relay._context._connection
@@ -72,14 +72,14 @@ def test_what_is_closed_leaves_no_session(harness: RelayHarness) -> None:
     assert connection.closed
 
 
-def test_two_relays_of_which_one_seals_the_other_stands_by(harness: RelayHarness) -> None:
+def test_relay_that_loses_the_seal_race_stands_by(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     first, second = harness.relay(batch_rows=5), harness.relay(batch_rows=5, observer=seen.append)
     drain(first), drain(second)
     harness.write(5)
     drain(first)
     harness.write(5)
-    assert second.run_once().standing_by  # it believes that the next batch is number 1
+    assert second.run_once().standing_by  # it attempts to seal batch 1
     assert harness.length() == 5
     drain(second), drain(first)
     assert harness.ids() == harness.outbox()
@@ -100,7 +100,7 @@ def test_run_publishes_until_stop(harness: RelayHarness) -> None:
 
 
 @pytest.mark.parametrize("load", [False, True], ids=["idle", "under load"])
-def test_sigterm_ends_the_command_within_two_seconds(harness: RelayHarness, load: bool) -> None:
+def test_sigterm_stops_the_relay_after_batches_in_flight(harness: RelayHarness, load: bool) -> None:
     if load:
         harness.fill(30_000)
 
@@ -111,20 +111,20 @@ def test_sigterm_ends_the_command_within_two_seconds(harness: RelayHarness, load
     process.terminate()
     assert process.wait(60) == 0
     if load:
-        assert 0 < harness.length() < 30_000  # it was in the middle of it
+        assert 0 < harness.length() < 30_000  # stopped before the outbox was drained
         sealed = harness.one("SELECT sum(events) FROM public.outbox_batch")
-        assert harness.length() == sealed  # what was sealed was also published
+        assert harness.length() == sealed  # every sealed batch was published
 
 
 @pytest.mark.long
-def test_o_30_nothing_counts_as_published_while_redis_is_away(
+def test_o_30_nothing_counts_as_published_while_redis_is_unavailable(
     own_valkey: Callable[..., ValkeyServer], database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The relay runs through an outage of refusals and one of time-outs, each until it has tried several times."""
+    """The relay retries through refused connections and then through timeouts."""
     caplog.set_level(logging.DEBUG, "outbox")
     server = own_valkey(settings={"appendonly": "yes"})
 
-    def tries() -> int:
+    def attempts() -> int:
         return sum(getattr(record, "action", "") == "relay_waits" for record in caplog.records)
 
     with RelayHarness(database_url, server.url) as harness:
@@ -137,21 +137,21 @@ def test_o_30_nothing_counts_as_published_while_redis_is_away(
         drain(relay)
         server.stop()
         harness.write(5)
-        with pytest.raises(TransportUnavailable):  # a round says so itself
+        with pytest.raises(TransportUnavailable):  # run_once does not retry
             relay.run_once()
         thread = threading.Thread(target=relay.run, daemon=True)
         thread.start()
         try:
-            eventually(lambda: tries() >= 5)
+            eventually(lambda: attempts() >= 5)
             assert published() == 0
             server.start()
             eventually(lambda: harness.ids() == harness.outbox(), ignoring=(redis.RedisError,))
             eventually(lambda: published() == 5)
             server.pause()
             try:
-                before = tries()
+                before = attempts()
                 harness.write(5)
-                eventually(lambda: tries() >= before + 3)
+                eventually(lambda: attempts() >= before + 3)
                 assert published() == 5
             finally:
                 server.resume()
@@ -171,7 +171,7 @@ def test_o_30_nothing_counts_as_published_while_redis_is_away(
         (TransportUnavailable("gone", "LOADING"), RoundFailed("LOADING")),
     ],
 )
-def test_a_round_that_fails_is_measured(
+def test_failed_iteration_is_measured(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, error: TransportUnavailable, measured: Measurement
 ) -> None:
     seen: list[Measurement] = []
@@ -194,7 +194,7 @@ def test_plans_of_a_relay_use_indexes(harness: RelayHarness) -> None:
     assert relay._context.connect().execute("SHOW enable_seqscan").fetchone() == ("off",)
 
 
-def test_a_relay_that_may_not_make_partitions_publishes_all_the_same(
+def test_relay_publishes_without_partition_privileges(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.maintenance._PARTITION_SECONDS", 0)
@@ -220,9 +220,7 @@ def test_a_relay_that_may_not_make_partitions_publishes_all_the_same(
         harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_a_relay_that_always_has_to_look_after_streams_publishes_many_batches_between(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_frequent_inspection_does_not_starve_publishing(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 60.0)
     relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
     harness.write(1)

@@ -14,7 +14,7 @@ import redis
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Event, InvalidEvent, SettingsError, Writer, record
+from outbox import Event, InvalidEvent, Writer, record
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError, TransportError, TransportUnavailable
 from outbox.postgres import schema as schemas
@@ -31,7 +31,7 @@ TOPICS = ["a", "a.processing", "a/delayed", "a-dead", "relay", "0", "a/0"]
 SEPARATED = ["a:processing", "a:0", "a:@reports", "a:relay", "b{x}", "{a}", " ", "a b", "", "\n", "a\x00"]
 
 
-def test_everything_of_an_event_reaches_the_wire_exactly(harness: RelayHarness) -> None:
+def test_all_event_fields_are_published_unchanged(harness: RelayHarness) -> None:
     raw = bytes(range(256))
     full = harness.event(
         key="é:{}",
@@ -75,7 +75,7 @@ def test_o_48_script_flush(own_valkey: Callable[..., ValkeyServer], database_url
             drain(relay)
             assert harness.length() == 3 * (number + 1)
         server.kill()
-        server.start()  # without persistence: all is lost, the script too
+        server.start()  # loses all data and cached scripts
         harness.write(2)
         eventually(lambda: drain(relay) and harness.length() == 20, ignoring=(TransportUnavailable,))
         assert harness.ids() == harness.outbox()
@@ -103,7 +103,7 @@ def test_lanes_keep_each_key_in_order_and_cannot_be_changed(harness: RelayHarnes
     assert {harness.redis.hget(harness.key(stream) + ":relay", "lanes") for stream in lanes} == {b"3"}
 
 
-def test_what_is_published_is_measured(harness: RelayHarness) -> None:
+def test_published_batches_are_measured(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = harness.relay(observer=seen.append, batch_rows=3)
     harness.write(5)
@@ -121,7 +121,7 @@ def test_what_is_published_is_measured(harness: RelayHarness) -> None:
     assert all(m.seconds > 0 for m in published)
 
 
-def test_a_marker_never_says_more_than_the_stream_holds(harness: RelayHarness) -> None:
+def test_marker_matches_the_newest_published_batch(harness: RelayHarness) -> None:
     relay = harness.relay()
     harness.write(3)
     drain(relay)
@@ -132,10 +132,10 @@ def test_a_marker_never_says_more_than_the_stream_holds(harness: RelayHarness) -
 
 
 @pytest.mark.parametrize("refused", [0, 1], ids=["the first", "the second"])
-def test_of_batches_that_go_out_together_none_overtakes_a_refused_one(
+def test_pipelined_batch_never_overtakes_a_rejected_one(
     database_url: str, own_valkey: Callable[..., ValkeyServer], refused: int
 ) -> None:
-    """The server is full for one of them: the rest is refused as well, and the relay backs off, not only blames."""
+    """Redis is out of memory for one batch. Later batches are rejected too, and the iteration fails."""
     server = own_valkey()
 
     class Full(StreamTransport):
@@ -145,10 +145,10 @@ def test_of_batches_that_go_out_together_none_overtakes_a_refused_one(
             self.together.append(len(parts))
             if len(parts) != 2 or self.together.count(2) > 1:
                 return super().publish(parts)
-            answers = super().publish(parts[:refused])
+            replies = super().publish(parts[:refused])
             harness.redis.config_set("maxmemory", 1)
             try:
-                return answers + super().publish(parts[refused:])
+                return replies + super().publish(parts[refused:])
             finally:
                 harness.redis.config_set("maxmemory", 0)
 
@@ -164,7 +164,7 @@ def test_of_batches_that_go_out_together_none_overtakes_a_refused_one(
 
 
 @pytest.mark.parametrize("name", SEPARATED)
-def test_o_90_names_that_could_be_taken_for_keys_of_ours_are_refused(harness: RelayHarness, name: str) -> None:
+def test_o_90_names_that_resemble_internal_keys_are_rejected(harness: RelayHarness, name: str) -> None:
     with pytest.raises(InvalidEvent, match="topic"):
         Event(topic=name, type="t", payload=None)
     with pytest.raises(SettingsError, match="name"):
@@ -176,15 +176,15 @@ def test_o_90_names_that_could_be_taken_for_keys_of_ours_are_refused(harness: Re
 
 
 @pytest.mark.long
-def test_o_90_streams_and_prefixes_with_separators_do_not_meet(harness: RelayHarness, prefix: str) -> None:
-    """Prefixes that begin alike, topics that look like lanes and markers of others: every count is exact."""
+def test_o_90_similar_topics_and_prefixes_do_not_collide(harness: RelayHarness, prefix: str) -> None:
+    """Prefixes overlap, and topics resemble the lane and metadata keys of other topics."""
     prefixes, expected = [f"{prefix}t1", f"{prefix}t1:", f"{prefix}t1:a"], {}
     for number, own in enumerate(prefixes):
         schema, events = f"tenant{number}", Counter[str]()
         for branch in ("outbox", "consumer"):
             schemas.upgrade(harness.database_url, branch, schema=schema)  # type: ignore[arg-type]
-        for place, topic in enumerate(TOPICS):
-            events[topic] = 10 * number + place + 20
+        for index, topic in enumerate(TOPICS):
+            events[topic] = 10 * number + index + 20
             batch = [Event(topic=topic, type="t", key=f"{n}", payload=n) for n in range(events[topic])]
             with harness.db.transaction():
                 Writer(schema=schema).record(harness.db, *batch)

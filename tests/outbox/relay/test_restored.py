@@ -1,5 +1,4 @@
-"""PostgreSQL goes back: a stand-by that was behind is promoted, a backup is restored to a point in time, a dump into another
-cluster, a snapshot of the disk comes up again. The servers, stand-bys and archives are real."""
+"""PostgreSQL failovers and restores, with real servers, standbys and archives."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ from tests.support.restore import BINARIES, drained, every_version, once, record
 from tests.support.standby import PRIMARY, base_backup, copied, folder, hold_back, promote
 from tests.support.waiting import eventually
 
-OTHER = "others"  # a topic whose first batch comes when the stand-by is behind
+OTHER = "others"  # a topic that is first used while the standby lags
 
 
 @pytest.fixture
@@ -43,19 +42,18 @@ def binaries(request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def place(
+def failover(
     binaries: Path,
     own_postgres: Callable[..., PostgresServer],
     own_valkey: Callable[..., ValkeyServer],
     database_url: str,
-) -> Iterator[Place]:
+) -> Iterator[FailoverSetup]:
     with ExitStack() as stack:
-        yield Place(stack, binaries, own_postgres, own_valkey().url, database_url)
+        yield FailoverSetup(stack, binaries, own_postgres, own_valkey().url, database_url)
 
 
-class Place:
-    """An outbox on a server that can be copied, at an address that can be turned to a copy; its consumer's database is on
-    another server, which does not go back."""
+class FailoverSetup:
+    """An outbox behind a redirectable proxy. The consumer's database is on a separate server."""
 
     def __init__(
         self,
@@ -80,16 +78,16 @@ class Place:
         return self._start(data_dir=base_backup(self.primary, self.binaries, name), binaries=self.binaries)
 
     def relay(self, **options: Any) -> Relay:
-        """A relay at the address that is turned."""
+        """Create a relay that connects through the proxy."""
         return self.old.relay(database_url=through(self.proxy, self.primary.url), batch_rows=3, **options)
 
-    def turn(self, server: PostgresServer) -> RelayHarness:
-        """Turn the address to another server."""
+    def redirect(self, server: PostgresServer) -> RelayHarness:
+        """Redirect the proxy to another server."""
         self.proxy.redirect(port_of(server.url))
         return self.harness(server.url)
 
     def extra(self, outbox: RelayHarness) -> set[str]:
-        """What `consumer reconcile` finds applied and not recorded."""
+        """Return the IDs that `consumer reconcile` reports as extra."""
         with outbox.connect() as recorded, self.consumer.connect() as processed:
             now = Store().events.now(recorded)
             since = now - timedelta(days=1)
@@ -98,34 +96,34 @@ class Place:
 
 @pytest.mark.long
 @every_version
-def test_a_standby_that_was_behind_is_promoted(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    """What it has is applied once, what it lacks is reported, and the old primary's relay publishes nothing more."""
-    old, consumer, seen = place.old, place.consumer, list[Any]()
-    relay = place.relay(observer=seen.append)
+def test_a_standby_that_was_behind_is_promoted(failover: FailoverSetup, caplog: pytest.LogCaptureFixture) -> None:
+    """Surviving events are applied once, lost events are reported, and the old primary cannot publish."""
+    old, consumer, seen = failover.old, failover.consumer, list[Any]()
+    relay = failover.relay(observer=seen.append)
     kept = old.write(10)
     drain(relay)
     assert consumer.consume() == once(kept)
-    standby = place.standby()
-    kept += old.write(4)  # recorded on both, published while the stand-by does not see the seals
+    standby = failover.standby()
+    kept += old.write(4)  # the standby receives these events but not their batches
     pending = old.connect()
     kept_back = old.write(2, connection=pending)
-    hold_back(place.primary, standby)
-    pending.commit()  # the stand-by has the rows and not the commit
+    hold_back(failover.primary, standby)
+    pending.commit()  # the standby has the rows and not the commit
     lost = old.write(7)
     lost_elsewhere = old.write(2, topic=OTHER)
     drain(relay)
     assert consumer.consume() == once(kept, kept_back, lost)
     never_published = old.write(3)
     highest = old.one("SELECT max(position) FROM public.outbox")
-    place.primary.kill()
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     assert new.outbox() == kept
     after = new.write(6) + new.write(5, key="B")
     after_elsewhere = new.write(3, topic=OTHER)
-    # Positions of the lost events are used again, or jumped over: nothing rests on it.
+    # Positions of lost events may be reused or skipped.
     assert new.one("SELECT min(position) FROM public.outbox WHERE event_id = %s", after[0]) <= highest + 32
-    place.relay()._load()  # begins the epoch and dies
+    failover.relay()._load()  # opens the epoch without publishing
     with caplog.at_level(logging.WARNING):
         drained(relay)
     assert consumer.consume() == once(kept, kept_back, lost, after)
@@ -135,10 +133,10 @@ def test_a_standby_that_was_behind_is_promoted(place: Place, caplog: pytest.LogC
     reported = {record.stream: (record.events, set(record.ids)) for record in records(caplog, "events_lost")}
     assert reported == {"accounts": (9, {*kept_back, *lost}), OTHER: (2, set(lost_elsewhere))}
     assert {(m.stream, m.events) for m in seen if isinstance(m, EventsLost)} == {("accounts", 9), (OTHER, 2)}
-    assert place.extra(new) == {*kept_back, *lost}
-    # The old primary comes back, with producers and a relay that nobody told.
-    place.primary.start()
-    stale = place.harness(place.primary.url)
+    assert failover.extra(new) == {*kept_back, *lost}
+    # The old primary restarts with its own producers and relay.
+    failover.primary.start()
+    stale = failover.harness(failover.primary.url)
     stale.write(4)
     stale.write(4, topic="third")
     before = [new.ids(stream) for stream in ("accounts", OTHER, "third")]
@@ -153,10 +151,10 @@ def test_a_standby_that_was_behind_is_promoted(place: Place, caplog: pytest.LogC
 
 
 @pytest.mark.long
-def test_a_failover_under_load(place: Place) -> None:
-    """Four writers, two relays, one of which is killed, and a stand-by that stops receiving somewhere in between."""
-    old, consumer, stop = place.old, place.consumer, threading.Event()
-    address = through(place.proxy, place.primary.url)
+def test_a_failover_under_load(failover: FailoverSetup) -> None:
+    """Four writers and two relays run while replication stops and one relay is killed."""
+    old, consumer, stop = failover.old, failover.consumer, threading.Event()
+    address = through(failover.proxy, failover.primary.url)
 
     def produce(number: int) -> None:
         versions = count(1)
@@ -184,15 +182,15 @@ def test_a_failover_under_load(place: Place) -> None:
     try:
         for writer in writers:
             writer.start()
-        standby = place.standby()
+        standby = failover.standby()
         eventually(lambda: old.length() > 200)
-        hold_back(place.primary, standby)
+        hold_back(failover.primary, standby)
         lost = old.write()
         eventually(lambda: set(lost) <= set(old.ids()))
         relays[0].kill()
-        place.primary.kill()
+        failover.primary.kill()
         promote(standby)
-        new = place.turn(standby)
+        new = failover.redirect(standby)
         survived = new.outbox()
         eventually(lambda: len(new.outbox()) > len(survived) + 200, ignoring=(psycopg.OperationalError,))
     finally:
@@ -204,36 +202,34 @@ def test_a_failover_under_load(place: Place) -> None:
     effects = consumer.consume()
     assert max(effects.values()) == 1
     assert recorded <= effects.keys()
-    assert effects.keys() - recorded == place.extra(new) >= set(lost)
+    assert effects.keys() - recorded == failover.extra(new) >= set(lost)
     assert new.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
     assert new.one("SELECT count(*) = count(DISTINCT position) FROM public.outbox")
-    inherited = {event_id: place for place, event_id in enumerate(new.outbox())}
+    inherited = {event_id: index for index, event_id in enumerate(new.outbox())}
     since = [e for e in new.entries() if inherited.get(e["id"], -1) >= len(survived)]
     assert all(versions == sorted(versions) for versions in version_order(since).values())
 
 
 @pytest.mark.long
-def test_a_standby_that_lacks_nothing_is_promoted_and_the_old_primary_comes_back(
-    place: Place, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Nothing tells the old primary that it is not the one but the new one's timeline."""
-    old, consumer, relay = place.old, place.consumer, place.relay()
+def test_lossless_failover_fences_the_old_primary(failover: FailoverSetup, caplog: pytest.LogCaptureFixture) -> None:
+    """Only the new timeline reveals the failover."""
+    old, consumer, relay = failover.old, failover.consumer, failover.relay()
     ids = old.write(8)
     drain(relay)
-    standby = place.standby()
-    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):  # a stand-by is waited for, not published from
-        place.harness(standby.url).relay().run_once()
-    hold_back(place.primary, standby)
-    place.primary.kill()
+    standby = failover.standby()
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):  # a relay cannot publish from a standby
+        failover.harness(standby.url).relay().run_once()
+    hold_back(failover.primary, standby)
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     ids += new.write(5)
     drained(relay)
     assert new.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
     length = new.length()
     assert length == 13, "nothing is published again"
-    place.primary.start()
-    stale = place.harness(place.primary.url)
+    failover.primary.start()
+    stale = failover.harness(failover.primary.url)
     stale.write(5)
     with pytest.raises(StaleRelay):
         stale.relay().run_once()
@@ -248,47 +244,46 @@ def test_a_standby_that_lacks_nothing_is_promoted_and_the_old_primary_comes_back
 
 
 @pytest.mark.long
-def test_a_ledger_that_goes_back_with_the_outbox_gets_its_events_again(place: Place) -> None:
-    """Outbox and ledger are in one database. The stand-by has every batch, but not what consumers committed, and Redis holds
-    their acknowledgements."""
-    old, relay = place.old, place.relay()
-    schemas.upgrade(place.primary.url, "consumer")
+def test_ledger_reverted_with_the_outbox_receives_events_again(failover: FailoverSetup) -> None:
+    """The standby has every batch but lacks consumer commits that were acknowledged in Redis."""
+    old, relay = failover.old, failover.relay()
+    schemas.upgrade(failover.primary.url, "consumer")
     ids = old.write(4)
     drain(relay)
     assert old.consume() == once(ids)
     relay._inspector.timer.trigger()
-    drain(relay)  # sees that these are acknowledged
-    standby = place.standby()
+    drain(relay)  # records the acknowledgements
+    standby = failover.standby()
     ids += old.write(8)
     drain(relay)
-    hold_back(place.primary, standby)
+    hold_back(failover.primary, standby)
     assert old.consume() == once(ids)
     relay._inspector.timer.trigger()
     drain(relay)
-    place.primary.kill()
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     assert new.effects() == once(ids[:4])
     drained(relay)
-    assert new.length() == 12 + 8, "what was acknowledged before is not published again"
+    assert new.length() == 12 + 8, "earlier acknowledged events are not republished"
     ids += new.write(2)
     drained(relay)
     assert new.consume() == once(ids)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("looks", [True, False], ids=["looks", "seals at once"])
-def test_a_pooler_turns_to_the_new_primary_and_the_relay_does_not_notice(
-    place: Place, looks: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("checks_markers", [True, False], ids=["checks_markers", "seals immediately"])
+def test_failover_behind_a_pooler_is_detected(
+    failover: FailoverSetup, checks_markers: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its connection goes on, and what it remembers, snapshots too, is the old primary's."""
-    old, relay, consumer = place.old, place.relay(), place.consumer
+    """The connection survives, and the relay still caches the old primary's snapshots."""
+    old, relay, consumer = failover.old, failover.relay(), failover.consumer
     ids = old.write(6)
     drain(relay)
     consumer.consume()
-    standby = place.standby()
-    hold_back(place.primary, standby)
-    for _ in range(50):  # transactions of others, which the stand-by does not have
+    standby = failover.standby()
+    hold_back(failover.primary, standby)
+    for _ in range(50):  # unrelated transactions that are not replicated
         old.db.execute("SELECT pg_current_xact_id()")
     drain(relay)
     lost = old.write(4)
@@ -297,40 +292,39 @@ def test_a_pooler_turns_to_the_new_primary_and_the_relay_does_not_notice(
     for _ in range(50):
         old.db.execute("SELECT pg_current_xact_id()")
     drain(relay)
-    place.primary.kill()
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     relay._context._connection = new.connect(autocommit=True)
-    ids += new.write(6)  # by transaction ids that the old primary's snapshots take for finished
-    if not looks:
+    ids += new.write(6)  # the old snapshots treat these transaction IDs as finished
+    if not checks_markers:
         for _ in range(200):
             new.db.execute("SELECT pg_current_xact_id()")
         ids += new.write(3)
-    relay._context.marker_check.reset(0 if looks else math.inf)
+    relay._context.marker_check.reset(0 if checks_markers else math.inf)
     relay._inspector.timer.trigger()
     with caplog.at_level(logging.ERROR):
         drained(relay)
     assert new.one("SELECT coalesce(max(acked), 0) FROM public.outbox_group") <= 2, (
-        "what another timeline's batches were"
+        "progress from the old timeline is ignored"
     )
     assert new.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
     assert consumer.consume() == once(ids, lost)
-    assert place.extra(new) == set(lost)
+    assert failover.extra(new) == set(lost)
     assert new.one("SELECT count(*) = max(seq) FROM public.outbox_batch")
 
 
 @pytest.mark.long
-def test_a_relay_dies_after_a_seal_that_the_standby_has(place: Place) -> None:
-    """Sealed on the primary, published or not, and brought to an end from the stand-by; transactions that were open at
-    the seal are committed, lost, or rolled back by then."""
-    old, consumer = place.old, place.consumer
+def test_replicated_batches_are_published_after_failover(failover: FailoverSetup) -> None:
+    """Transactions that were open during sealing are either committed or lost in the failover."""
+    old, consumer = failover.old, failover.consumer
     committed, lost = old.connect(), old.connect()
     late = old.write(2, connection=committed)
     never = old.write(2, connection=lost)
-    relay = place.relay()
+    relay = failover.relay()
     ids = old.write(3)
     drain(relay)
-    standby = place.standby()
+    standby = failover.standby()
     ids += old.write(7)
     relay._load()
     published, unpublished = relay._sealer._seal_next(), relay._sealer._seal_next()
@@ -338,15 +332,15 @@ def test_a_relay_dies_after_a_seal_that_the_standby_has(place: Place) -> None:
     assert unpublished is not None
     relay._publisher.publish([published], Counts())
     committed.commit()
-    hold_back(place.primary, standby)
+    hold_back(failover.primary, standby)
     lost.commit()
     old.write(2)
-    place.primary.kill()
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     assert sorted(new.outbox()) == sorted(ids + late)
     more = new.write(3)
-    drained(place.relay())
+    drained(failover.relay())
     assert new.ids() == [*ids, *late, *more]
     assert not set(never) & set(new.ids())
     assert consumer.consume() == once(ids, late, more)
@@ -354,13 +348,13 @@ def test_a_relay_dies_after_a_seal_that_the_standby_has(place: Place) -> None:
 
 @pytest.mark.long
 def test_a_relay_that_commits_synchronously_publishes_nothing_that_the_standby_lacks(
-    place: Place, caplog: pytest.LogCaptureFixture
+    failover: FailoverSetup, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Producers do not wait for the stand-by, the relay does: nothing that was published is lost by a failover."""
-    old, consumer = place.old, place.consumer
+    """Only the relay waits for the standby, which suffices to preserve every published event."""
+    old, consumer = failover.old, failover.consumer
     ids = old.write(3)
-    drain(place.relay())
-    standby = place.standby()
+    drain(failover.relay())
+    standby = failover.standby()
     old.db.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
     old.db.execute("ALTER SYSTEM SET synchronous_commit = 'local'")
     old.db.execute("SELECT pg_reload_conf()")
@@ -368,18 +362,18 @@ def test_a_relay_that_commits_synchronously_publishes_nothing_that_the_standby_l
     process = old.start(PGOPTIONS="-c synchronous_commit=on")
     ids += old.write(3)
     eventually(lambda: old.length() == 6)
-    hold_back(place.primary, standby)
+    hold_back(failover.primary, standby)
     old.write(4)
     eventually(lambda: old.one(waits) == 1)
     assert old.length() == 6
-    place.primary.kill()
+    failover.primary.kill()
     assert old.length() == 6
     process.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     ids += new.write(4)
     with caplog.at_level(logging.WARNING):
-        drained(place.relay())
+        drained(failover.relay())
     assert consumer.consume() == once(ids)
     assert not records(caplog, "events_lost")
 
@@ -391,7 +385,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
     own_valkey: Callable[..., ValkeyServer],
     database_url: str,
 ) -> None:
-    """Only the ledger goes back, with its effects; what it acknowledged is trimmed. `reconcile --repair` brings it back."""
+    """The ledger loses effects whose entries are already trimmed. `reconcile --repair` restores them."""
     redis_url, primary = own_valkey().url, own_postgres(binaries=binaries, settings=PRIMARY)
     schemas.upgrade(primary.url, "consumer")
     with RelayHarness(database_url, redis_url) as outbox, RelayHarness(primary.url, redis_url) as before:
@@ -409,7 +403,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
         primary.kill()
         promote(standby)
         with RelayHarness(standby.url, redis_url) as after:
-            assert after.consume() == once(ids[:6]), "nobody knows yet"
+            assert after.consume() == once(ids[:6]), "the loss is not yet detected"
             repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0")
             environment = {"OUTBOX_DATABASE_URL": database_url}
             assert after.start(*repair, "--repair", **environment).wait() == 3
@@ -424,18 +418,18 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
 @pytest.mark.long
 @every_version
 def test_a_backup_is_restored_to_a_point_in_time(
-    place: Place, own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
+    failover: FailoverSetup, own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Twice, from one archive: both restores begin the same timeline, and the second is still the newer one."""
-    old, consumer, primary = place.old, place.consumer, place.primary
+    """Two restores of one archive share a timeline, and the second still gets the newer epoch."""
+    old, consumer, primary = failover.old, failover.consumer, failover.primary
     archive = folder(primary, "archive")
     primary.settings |= {"archive_mode": "on", "archive_command": f"cp %p {archive}/%f"}
     primary.restart()
-    old = place.turn(primary)
-    relay = place.relay()
+    old = failover.redirect(primary)
+    relay = failover.relay()
     kept = old.write(5)
     drained(relay)
-    backup = base_backup(primary, place.binaries, "backup")
+    backup = base_backup(primary, failover.binaries, "backup")
     again = copied(backup, "again")
     kept += old.write(5)
     drained(relay)
@@ -457,8 +451,8 @@ def test_a_backup_is_restored_to_a_point_in_time(
 
     def restored(directory: Path) -> RelayHarness:
         (directory / "data" / "standby.signal").rename(directory / "data" / "recovery.signal")
-        server = own_postgres(data_dir=directory, binaries=place.binaries, settings=target)
-        harness = place.turn(server)
+        server = own_postgres(data_dir=directory, binaries=failover.binaries, settings=target)
+        harness = failover.redirect(server)
         eventually(lambda: not harness.one("SELECT pg_is_in_recovery()"))
         return harness
 
@@ -469,7 +463,7 @@ def test_a_backup_is_restored_to_a_point_in_time(
         drained(relay)
         assert consumer.consume() == once(kept, unpublished, lost, after)
         assert [(r.events, set(r.ids)) for r in records(caplog, "events_lost")] == [(6, set(lost))]
-        assert place.extra(new) == set(lost)
+        assert failover.extra(new) == set(lost)
         caplog.clear()
         newer = restored(again)
         assert newer.outbox() == kept + unpublished
@@ -478,28 +472,28 @@ def test_a_backup_is_restored_to_a_point_in_time(
     assert newer.one("SELECT count(DISTINCT timeline) FROM public.outbox_epoch") == 2
     assert newer.one("SELECT max(epoch) FROM public.outbox_epoch") == 3
     assert consumer.consume() == once(kept, unpublished, lost, after, last)
-    assert place.extra(newer) == {*lost, *after}
+    assert failover.extra(newer) == {*lost, *after}
     with pytest.raises(StaleRelay):
         new.relay().run_once()
 
 
 @pytest.mark.long
-def test_a_snapshot_of_the_disk_is_refused_until_a_person_says_so(place: Place) -> None:
-    """PostgreSQL itself does not know that it is an old copy: its timeline is the one that it had."""
-    old, consumer, relay = place.old, place.consumer, place.relay()
+def test_disk_snapshot_cannot_publish_until_new_epoch(failover: FailoverSetup) -> None:
+    """The timeline is unchanged, so PostgreSQL cannot detect the restore."""
+    old, consumer, relay = failover.old, failover.consumer, failover.relay()
     ids = old.write(4)
     drain(relay)
-    standby = place.standby()
-    hold_back(place.primary, standby)
-    place.primary.kill()
+    standby = failover.standby()
+    hold_back(failover.primary, standby)
+    failover.primary.kill()
     promote(standby)
-    new = place.turn(standby)
+    new = failover.redirect(standby)
     lost = new.write(3)
     drained(relay)
     assert consumer.consume() == once(ids, lost)
     standby.kill()
-    place.primary.start()
-    chosen = place.turn(place.primary)
+    failover.primary.start()
+    chosen = failover.redirect(failover.primary)
     ids += chosen.write(3)
     with pytest.raises(StaleRelay):
         drained(relay)
@@ -507,14 +501,14 @@ def test_a_snapshot_of_the_disk_is_refused_until_a_person_says_so(place: Place) 
     assert chosen.one("SELECT max(epoch) FROM public.outbox_epoch") == 3
     drained(relay)
     assert consumer.consume() == once(ids, lost)
-    assert place.extra(chosen) == set(lost)
+    assert failover.extra(chosen) == set(lost)
 
 
-def test_what_is_acknowledged_of_another_timeline_is_not_taken_for_ours(
+def test_acknowledgements_from_another_timeline_are_ignored(
     database_url: str, empty_database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While Redis is too full to publish, batches are sealed whose numbers a lost, acknowledged batch had."""
-    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0005)  # a batch a turn
+    """While Redis is full, new batches reuse the numbers of lost, acknowledged batches."""
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0005)  # at most one batch per slice
     server = own_valkey(settings={"maxmemory": "100mb"})
     with RelayHarness(database_url, server.url) as old, RelayHarness(empty_database_url, server.url) as new:
         old.write(10)
@@ -568,7 +562,7 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
             assert after.consume() == Counter(dict.fromkeys(after.outbox(), 1))
             assert after.one("SELECT count(*) FROM public.outbox_epoch") > 1
             with psycopg.connect(new.url, autocommit=True) as connection:
-                for _ in range(3500):  # past the other cluster's ids: nothing comes to light that was there before
+                for _ in range(3500):  # passing the old cluster's IDs must not republish events
                     connection.execute("SELECT pg_current_xact_id()")
             length = after.length()
             after.write(1)

@@ -1,4 +1,4 @@
-"""What the outbox need not keep goes in whole partitions, and nothing else does."""
+"""Retention removes only expired, published and acknowledged events."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ OLD = 3600.0
 
 @pytest.fixture
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as made:
-        assert Store().partitions.create(made.db, 1000, 3) == 4
-        yield made
+    with RelayHarness(database_url, redis_url, prefix) as created:
+        assert Store().partitions.create(created.db, 1000, 3) == 4
+        yield created
 
 
 def partitions(harness: RelayHarness) -> list[str]:
@@ -42,7 +42,7 @@ def fill(harness: RelayHarness, events: int, *, old: bool = True) -> None:
 
 
 def age(harness: RelayHarness) -> None:
-    """As if everything had been there for a day."""
+    """Backdate all events and batches by one day."""
     harness.db.execute("UPDATE public.outbox SET created_at = created_at - interval '1 day'")
     harness.db.execute(
         "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '1 day'"
@@ -50,7 +50,7 @@ def age(harness: RelayHarness) -> None:
 
 
 def acknowledge(harness: RelayHarness, count: int = 100_000) -> int:
-    """Let the group read and acknowledge; returns how many."""
+    """Read and acknowledge entries, and return their number."""
     transport = harness.transport()
     transport.open(GROUP, [TOPIC])
     found = transport.read(GROUP, "one", [TOPIC], count, 0.01)
@@ -59,16 +59,16 @@ def acknowledge(harness: RelayHarness, count: int = 100_000) -> int:
 
 
 def relay(harness: RelayHarness, **options: object) -> None:
-    """A relay whose every look is due: publishes, looks at the groups, and drops what is old."""
+    """Run a new relay through publishing, inspection and retention."""
     defaults = {"retention_seconds": 60, "trim_seconds": 0.001, "check_seconds": 0.001, "batch_rows": 100}
-    made = harness.relay(**(defaults | {"partition_rows": 1000} | options))
-    for _ in range(2):  # the second looks at what the first has published
-        drain(made)
+    created = harness.relay(**(defaults | {"partition_rows": 1000} | options))
+    for _ in range(2):  # the second pass inspects the entries of the first
+        drain(created)
         time.sleep(0.002)
-    made.close()
+    created.close()
 
 
-def test_published_and_old_goes_whole_partitions_at_a_time(harness: RelayHarness) -> None:
+def test_expired_published_partitions_are_dropped(harness: RelayHarness) -> None:
     fill(harness, 2500)
     relay(harness)
     age(harness)
@@ -81,7 +81,7 @@ def test_published_and_old_goes_whole_partitions_at_a_time(harness: RelayHarness
     assert harness.length() == 2510
 
 
-def test_what_is_young_stays(harness: RelayHarness) -> None:
+def test_unexpired_events_are_retained(harness: RelayHarness) -> None:
     fill(harness, 2500, old=False)
     relay(harness)
     relay(harness)
@@ -89,7 +89,7 @@ def test_what_is_young_stays(harness: RelayHarness) -> None:
     assert harness.one("SELECT count(*) FROM public.outbox_batch") == 25
 
 
-def test_what_a_group_has_not_acknowledged_stays(harness: RelayHarness) -> None:
+def test_unacknowledged_events_are_retained(harness: RelayHarness) -> None:
     acknowledge(harness)
     fill(harness, 3500)
     relay(harness)
@@ -107,7 +107,7 @@ def test_what_a_group_has_not_acknowledged_stays(harness: RelayHarness) -> None:
     assert harness.one("SELECT min(position) FROM public.outbox") == 3000
 
 
-def test_what_waits_in_a_queue_that_no_consumer_has_opened_stays(harness: RelayHarness) -> None:
+def test_jobs_without_a_consumer_are_retained(harness: RelayHarness) -> None:
     """Redis would have the only copy."""
     fill(harness, 2500)
     harness.db.execute("UPDATE public.outbox SET topic = 'queue/mail', type = 'send'")
@@ -124,8 +124,8 @@ def test_what_waits_in_a_queue_that_no_consumer_has_opened_stays(harness: RelayH
     lists.close()
 
 
-def test_what_is_not_published_stays(harness: RelayHarness) -> None:
-    """One stream cannot be published to; the other's rows lie between its own."""
+def test_unpublished_events_are_retained(harness: RelayHarness) -> None:
+    """A failing stream's rows are interleaved with those of a healthy stream."""
     harness.redis.set(harness.key(), "not a stream")
     fill(harness, 2500)
     harness.write(3, topic="other")
@@ -160,7 +160,7 @@ def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(harness: 
 
 
 def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(harness: RelayHarness) -> None:
-    """A position was handed out, its row comes when the partition is gone: it goes to the default one."""
+    """A row whose partition was dropped after its position was assigned goes to the default partition."""
     harness.db.execute("SELECT nextval(pg_get_serial_sequence('public.outbox', 'position'))")
     fill(harness, 2500)
     relay(harness)
@@ -175,9 +175,7 @@ def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(harness: 
     assert harness.length("late") == 1
 
 
-def test_rows_that_never_got_a_partition_are_deleted_little_by_little(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
         harness.fill(12_000)
         age(harness)
@@ -190,9 +188,7 @@ def test_rows_that_never_got_a_partition_are_deleted_little_by_little(
 
 
 @pytest.mark.long
-def test_o_57_what_never_got_a_partition_is_deleted_by_its_index(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
         harness.fill(200_000)
         harness.db.execute("ANALYZE public.outbox_default")
@@ -208,7 +204,7 @@ def test_o_57_what_never_got_a_partition_is_deleted_by_its_index(
         assert scans() == before
 
 
-def test_o_58_many_at_once_under_load_drop_each_partition_once(harness: RelayHarness) -> None:
+def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarness) -> None:
     fill(harness, 3500)
     relay(harness)
     age(harness)
@@ -247,11 +243,10 @@ def test_o_58_many_at_once_under_load_drop_each_partition_once(harness: RelayHar
 
 
 @pytest.mark.long
-def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
+def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
-    """Three quarters of them in partitions, the others in the default one. A write may take a second and not the case's 100 ms:
-    the cleaners share this process and its processors with the producer."""
+    """Uses 100,000 rows instead of the case's million, a quarter of them in the default partition."""
     with RelayHarness(database_url, redis_url, prefix) as harness, ExitStack() as stack:
         assert Store().partitions.create(harness.db, 25_000, 2) == 3
         harness.db.execute("""
@@ -281,10 +276,10 @@ def test_o_58_a_million_expired_rows_go_while_producers_and_a_relay_work(
                 failures.append(error)
 
         def write(until: Callable[[], bool]) -> None:
-            """About 100 events a second; the 99th percentile of the seconds that one takes."""
+            """Write about 100 events per second."""
             while not until():
                 ids.extend(harness.write(1))
-                time.sleep(0.01)  # their pace
+                time.sleep(0.01)  # limits the write rate
 
         def gone() -> bool:
             return bool(failures) or sum(some.rows + 25_000 * len(some.partitions) for some in dropped) >= 100_000

@@ -27,18 +27,18 @@ def test_batches_for_many_streams_are_larger(harness: RelayHarness) -> None:
         record(harness.db, *(harness.event(topic=f"{TOPIC}-{n % 5}") for n in range(44)))
     assert relay.run_once() == Counts(sealed=44, published=44)
     sizes = [events for (events,) in harness.db.execute("SELECT events FROM public.outbox_batch ORDER BY seq")]
-    assert sizes[0] == 4, "which is four streams with one each"
-    assert sizes[1:] == [16, 16, 8], "four of each stream"
+    assert sizes[0] == 4, "one event for each of four streams"
+    assert sizes[1:] == [16, 16, 8], "four events per stream"
 
 
-def test_a_new_relay_goes_on_where_the_last_one_was(harness: RelayHarness) -> None:
+def test_new_relay_resumes_after_the_newest_batch(harness: RelayHarness) -> None:
     for _ in range(3):
         harness.write(5)
         assert drain(harness.relay(batch_rows=2)) == Counts(sealed=5, published=5)
     assert harness.ids() == harness.outbox()
 
 
-def test_nothing_of_the_outbox_is_updated_or_deleted_and_little_wal_is_written(
+def test_publishing_changes_no_rows_and_writes_little_wal(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
     url = own_postgres(settings={"autovacuum": "off", "full_page_writes": "off"}).url
@@ -52,14 +52,17 @@ def test_nothing_of_the_outbox_is_updated_or_deleted_and_little_wal_is_written(
         written = harness.one("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", before)
         assert written < 64 * 5000, written
         flush_statistics(harness.db)
-        touched = "SELECT sum(n_tup_upd + n_tup_del), sum(n_tup_ins) FROM pg_stat_user_tables WHERE relname ~ '^outbox_(def|[0-9])'"
+        touched = (
+            "SELECT sum(n_tup_upd + n_tup_del), sum(n_tup_ins) FROM pg_stat_user_tables "
+            "WHERE relname ~ '^outbox_(def|[0-9])'"
+        )
         assert harness.one(touched) == (0, 5000)
         assert harness.ids() == harness.outbox()
 
 
 @pytest.mark.long
 def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
-    """Half as many rounds of the eight writers as in the case."""
+    """Uses half the transactions of the acceptance case, and shorter ones."""
     relay, late = harness.relay(), harness.connect()
     held = harness.write(connection=late)
     first = harness.write()
@@ -111,7 +114,7 @@ def test_o_02_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
 
 
 @pytest.mark.parametrize("with_event", [False, True], ids=["unrelated", "with its own event"])
-def test_o_03_an_open_transaction_delays_nobody_else(harness: RelayHarness, with_event: bool) -> None:
+def test_o_03_open_transaction_does_not_delay_other_events(harness: RelayHarness, with_event: bool) -> None:
     relay, forgotten = harness.relay(), harness.connect()
     forgotten.execute("SELECT pg_current_xact_id()")
     held = harness.write(connection=forgotten) if with_event else []
@@ -134,14 +137,14 @@ def test_o_08_order_after_a_heap_shuffle(harness: RelayHarness) -> None:
     relay = harness.relay(batch_rows=100)
     drain(relay)
     assert [int(entry["version"]) for entry in harness.entries()] == list(range(1, 501))
-    harness.redis.delete(harness.key())  # published again by another statement
+    harness.redis.delete(harness.key())  # catch-up uses a different query
     relay._context.marker_check.trigger()
     eventually(lambda: drain(relay) and harness.length() >= 500)
     assert [int(entry["version"]) for entry in harness.entries()] == list(range(1, 501))
 
 
 @pytest.mark.long
-def test_o_56_a_long_snapshot_leaves_the_lag_alone(harness: RelayHarness) -> None:
+def test_o_56_long_snapshot_neither_blocks_publishing_nor_causes_bloat(harness: RelayHarness) -> None:
     """Shortened from five minutes to a thousand events."""
     reading = harness.connect()
     reading.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -161,12 +164,9 @@ def test_o_56_a_long_snapshot_leaves_the_lag_alone(harness: RelayHarness) -> Non
 
 @pytest.mark.long
 def test_o_57_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
-    """60,000 published rows instead of two million, in partitions of 20,000; forty polls instead of a minute of them.
-
-    The relay prepares nothing, so that no plan can become a generic one. `test_consumer.py` has the ledger's look-ups.
-    """
+    """Uses 60,000 rows instead of the case's two million, and forty polls instead of one minute."""
     relay = harness.relay(partition_rows=20_000, batch_rows=10_000)
-    drain(relay)  # makes partitions
+    drain(relay)  # creates partitions
     harness.fill(60_000)
     harness.db.execute("ANALYZE public.outbox")
     connection, store = harness.connect(autocommit=True), Store()
@@ -179,7 +179,7 @@ def test_o_57_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
         harness.db.execute("SELECT pg_stat_clear_snapshot()")
         return harness.one(
             "SELECT sum(seq_scan) FROM pg_stat_user_tables "
-            "WHERE relname ~ '^outbox_(def|[0-9])' AND pg_relation_size(relid) > 65536"  # an empty one is cheapest read whole
+            "WHERE relname ~ '^outbox_(def|[0-9])' AND pg_relation_size(relid) > 65536"  # excludes empty ones
         )
 
     def buffers() -> Any:
@@ -190,7 +190,7 @@ def test_o_57_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
         )
 
     store.windows.advance(connection, window)
-    # What filling and draining did is counted first, so that only the polls are counted after.
+    # Flush the setup's statistics so that only the polls are counted.
     flush_statistics(relay._context._connection)  # type: ignore[union-attr]
     before, blocks = scans(), buffers()
     polls = 20

@@ -20,7 +20,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 
-def test_what_a_group_has_acknowledged_is_written_down(harness: RelayHarness) -> None:
+def test_group_progress_is_stored(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     harness.write(6)
     relay(), relay()
@@ -33,7 +33,7 @@ def test_what_a_group_has_acknowledged_is_written_down(harness: RelayHarness) ->
     assert acked(harness) == 3
 
 
-def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(harness: RelayHarness) -> None:
+def test_o_26_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = eager_relay(harness, batch_rows=5, stream_keep_seconds=0, observer=seen.append)
     group, slow = ManualGroup(harness), ManualGroup(harness, "slow")
@@ -49,12 +49,12 @@ def test_o_26_streams_are_trimmed_of_what_all_groups_have_acknowledged(harness: 
     relay()
     assert harness.length() <= 1
     assert harness.redis.xinfo_stream(harness.key())["entries-added"] == 100
-    assert relay() == Counts(), "our own trimming is not taken for a loss"
+    assert relay() == Counts(), "the relay's trimming is not treated as a loss"
 
 
 @pytest.mark.long
-def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(harness: RelayHarness) -> None:
-    """Everything that others have acknowledged is to go at once; status says who holds it back. MAXLEN is never asked for."""
+def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
+    """Uses 2,000 entries instead of the case's 20,000. Status names the group, and MAXLEN is never used."""
     relay, group = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness)
     mailer = Consumer("mailer", topics=[TOPIC])
     mailer.on("credited")(lambda event, session: None)
@@ -71,7 +71,7 @@ def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(harness: Rela
             pass
         worker.close()
 
-    work()  # its group is there
+    work()  # creates the group
     with harness.redis.monitor() as monitor:
         for _ in range(20):
             harness.write(100)
@@ -98,7 +98,7 @@ def test_o_26_a_stopped_consumer_keeps_its_twenty_thousand_entries(harness: Rela
     assert harness.length() <= 1
 
 
-def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(harness: RelayHarness) -> None:
+def test_o_26_group_missing_from_redis_prevents_trimming(harness: RelayHarness) -> None:
     relay, group, lost = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness), ManualGroup(harness, "lost")
     ids = harness.write(10)
     relay()
@@ -108,8 +108,8 @@ def test_o_26_a_group_that_redis_forgot_keeps_its_entries_untrimmed(harness: Rel
     assert harness.ids() == ids
 
 
-def test_a_look_at_large_events_reads_few_of_them(harness: RelayHarness) -> None:
-    """Redis serves nobody else meanwhile."""
+def test_inspection_reads_few_large_entries(harness: RelayHarness) -> None:
+    """The inspection script blocks other Redis clients."""
     relay, groups = eager_relay(harness), [ManualGroup(harness, name) for name in ("one", "two", "three")]
     for _ in range(10):
         harness.write(3, payload="x" * 100_000)
@@ -140,7 +140,7 @@ def test_an_entry_copied_from_another_installation_acknowledges_nothing(harness:
     assert acked(harness) == 6
 
 
-def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(harness: RelayHarness) -> None:
+def test_group_dropped_during_inspection_stays_dropped(harness: RelayHarness) -> None:
     relay = eager_relay(harness, stream_keep_seconds=0)
     gone, stays = ManualGroup(harness, "gone"), ManualGroup(harness)
     harness.write(5)
@@ -157,19 +157,18 @@ def test_a_group_that_is_dropped_while_a_relay_looks_stays_dropped(harness: Rela
     assert acked(harness, "gone") is None
 
 
-def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """All of their batches are dropped, and their groups are declared still: each is trimmed without reading all groups."""
+def test_group_queries_do_not_grow_with_idle_streams(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Idle streams have declared groups but no retained batches."""
     groups, calls = GroupQueries.all, list[int]()
 
     def counted(self: GroupQueries, connection: Any) -> Any:
         calls.append(1)
         return groups(self, connection)
 
-    def turn(streams: int) -> int:
+    def count_queries(streams: int) -> int:
         harness.db.execute(
-            "INSERT INTO public.outbox_group (stream, name, acked) SELECT 'idle' || i, 'a', 0 FROM generate_series(1, %s) i "
+            "INSERT INTO public.outbox_group (stream, name, acked) "
+            "SELECT 'idle' || i, 'a', 0 FROM generate_series(1, %s) i "
             "ON CONFLICT DO NOTHING",
             (streams,),
         )
@@ -182,11 +181,11 @@ def test_a_look_at_many_idle_streams_reads_the_groups_no_more_often(
         return len(calls)
 
     monkeypatch.setattr(GroupQueries, "all", counted)
-    assert turn(2) == turn(40)
+    assert count_queries(2) == count_queries(40)
 
 
-def test_a_declared_group_that_redis_lost_keeps_the_entries_of_a_stream_that_is_new(harness: RelayHarness) -> None:
-    """New since the relay's last look, in which there was nothing to be known of it."""
+def test_missing_group_prevents_trimming_a_new_stream(harness: RelayHarness) -> None:
+    """The stream was created after the last inspection."""
     relay, group = harness.relay(trim_seconds=3600, check_seconds=60, stream_keep_seconds=0), ManualGroup(harness)
     relay.run_once()
     harness.db.execute("INSERT INTO public.outbox_group (stream, name, acked) VALUES (%s, 'lost', 0)", (TOPIC,))

@@ -1,4 +1,4 @@
-"""OUTBOX_WAIT_…: a batch is at replicas, or on disk, before the next is published; on a real primary with a replica."""
+"""The OUTBOX_WAIT_* settings, with a real Redis primary and replica."""
 
 from __future__ import annotations
 
@@ -51,33 +51,31 @@ def _pair(own_valkey: Start, name: str, primary: Any = None, replica: Any = None
 
 @pytest.fixture
 def harness(database_url: str, pair: tuple[ValkeyServer, ValkeyServer]) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, pair[0].url) as made:
-        yield made
+    with RelayHarness(database_url, pair[0].url) as created:
+        yield created
 
 
 @pytest.mark.parametrize("pair", ALL, indirect=True)
-def test_a_batch_goes_out_when_the_one_before_is_at_the_replica(
-    harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]
-) -> None:
+def test_publishing_waits_for_the_replica(harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
     _, replica = pair
     seen: list[Any] = []
     relay = harness.relay(wait_replicas=1, wait_timeout_seconds=0.3, check_seconds=0.001, observer=seen.append)
     ids = harness.write(2)
-    eventually(lambda: drain(relay), ignoring=(NotYetSafe,))  # the replica may only just be there
+    eventually(lambda: drain(relay), ignoring=(NotYetSafe,))  # the replica may still be synchronizing
     seen.clear()
     replica.pause()
     ids += harness.write(2)
     with pytest.raises(NotYetSafe, match=r"0 of 1"):
         relay.run_once()
-    assert harness.ids() == ids, "it is in the stream all the same"
+    assert harness.ids() == ids, "the batch is on the primary"
     later = harness.write(2)
     for _ in range(2):
         with pytest.raises(NotYetSafe):
             relay.run_once()
     another = harness.relay(wait_replicas=1, wait_timeout_seconds=0.3)
-    with pytest.raises(NotYetSafe):  # a new connection has written nothing that it could wait for
+    with pytest.raises(NotYetSafe):  # applies even to a connection without writes
         another.run_once()
-    assert harness.ids() == ids, "nothing more is published, nor the same again"
+    assert harness.ids() == ids, "nothing is published or republished"
     assert [found.code for found in seen if isinstance(found, WaitedInVain)] == ["WAIT"] * 3
     replica.resume()
     eventually(lambda: drain(relay), ignoring=(TransportUnavailable,))
@@ -86,14 +84,14 @@ def test_a_batch_goes_out_when_the_one_before_is_at_the_replica(
         assert client.xlen(harness.key()) == len(ids + later)
 
 
-def test_without_it_nobody_waits(harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
+def test_publishing_does_not_wait_by_default(harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]) -> None:
     pair[1].pause()
     harness.write(2)
     drain(harness.relay())
     assert harness.length() == 2
 
 
-def test_the_relay_says_so_and_goes_on_within_seconds(
+def test_replica_outage_is_logged_once_and_publishing_resumes(
     harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "outbox")
@@ -133,7 +131,7 @@ def _relay(harness: RelayHarness, path: Path, **environment: str) -> subprocess.
 
 
 @pytest.mark.parametrize("name", KNOWS_WAITAOF)
-def test_a_batch_goes_out_when_the_one_before_is_on_disk(database_url: str, own_valkey: Start, name: str) -> None:
+def test_publishing_waits_for_the_aof(database_url: str, own_valkey: Start, name: str) -> None:
     server = own_valkey(name, settings={"appendonly": "yes", "appendfsync": "everysec"})
     with RelayHarness(database_url, server.url) as harness:
         ids = harness.write(3)
@@ -141,20 +139,20 @@ def test_a_batch_goes_out_when_the_one_before_is_on_disk(database_url: str, own_
         drain(relay)
         server.kill()
         server.start()
-        assert harness.ids() == ids, "the server had it on its disk"
+        assert harness.ids() == ids, "the entries were persisted"
         harness.redis.config_set("appendonly", "no")
         harness.write(1)
         for _ in range(2):
             with pytest.raises(NotYetSafe, match="appendonly"):
                 eventually(relay.run_once, ignoring=(ConnectionError,))
-            # The connection of before the kill is found dead first; and then the appending.
+            # The closed connection is detected before the disabled AOF.
         harness.redis.config_set("appendonly", "yes")
         eventually(lambda: drain(relay), ignoring=(TransportUnavailable,))
         assert harness.length() == 4
 
 
 @pytest.mark.parametrize("name", KNOWS_WAITAOF)
-def test_disks_of_replicas_count_where_they_are_asked_for(database_url: str, own_valkey: Start, name: str) -> None:
+def test_wait_aof_all_includes_replicas(database_url: str, own_valkey: Start, name: str) -> None:
     durable = {"appendonly": "yes", "appendfsync": "always"}
     for replica, safe in ((durable, True), ({"appendonly": "no"}, False)):
         with RelayHarness(database_url, _pair(own_valkey, name, primary=durable, replica=replica)[0].url) as harness:
@@ -168,9 +166,7 @@ def test_disks_of_replicas_count_where_they_are_asked_for(database_url: str, own
                 relay.run_once()
 
 
-def test_a_server_that_knows_no_waitaof_is_refused_at_the_start(
-    database_url: str, own_valkey: Start, tmp_path: Path
-) -> None:
+def test_server_without_waitaof_is_rejected_at_startup(database_url: str, own_valkey: Start, tmp_path: Path) -> None:
     server = own_valkey("redis7")
     with RelayHarness(database_url, server.url) as harness:
         if not str(harness.redis.info("server")["redis_version"]).startswith("7.0"):
@@ -185,7 +181,7 @@ def test_a_server_that_knows_no_waitaof_is_refused_at_the_start(
 
 
 @pytest.mark.parametrize("pair", ALL, indirect=True)
-def test_a_server_that_takes_no_writes_is_not_waited_for(
+def test_confirm_does_not_wait_when_memory_is_full(
     harness: RelayHarness, pair: tuple[ValkeyServer, ValkeyServer]
 ) -> None:
     """The relay must be able to trim at full memory, and nothing is published then."""

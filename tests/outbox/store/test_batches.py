@@ -10,7 +10,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.window_reader import START
 
 
-def test_of_two_that_seal_one_number_the_second_is_refused(harness: RelayHarness) -> None:
+def test_batch_number_is_sealed_only_once(harness: RelayHarness) -> None:
     harness.write(2)
     store, first, second = Store(), harness.connect(autocommit=True), harness.connect(autocommit=True)
     window = store.windows.advance(first, START)
@@ -20,12 +20,12 @@ def test_of_two_that_seal_one_number_the_second_is_refused(harness: RelayHarness
         store.batches.seal(second, batch, [StreamPart("other", 1, 2)])
     assert store.batches.newest(second) == sealed
     assert store.batches.token(second, 1) == sealed.token
-    assert [head.stream for head in store.batches.heads(second)] == [TOPIC]  # nothing of the refused one
+    assert [head.stream for head in store.batches.heads(second)] == [TOPIC]  # the rejected batch left no rows
 
 
 @pytest.mark.parametrize("stale", [1, 2])
 def test_a_number_that_retention_has_deleted_is_not_sealed_again(harness: RelayHarness, stale: int) -> None:
-    """By a relay that was frozen for as long as that: the window that it has read lies in batches that others sealed."""
+    """A long-frozen relay must not reseal a window that other relays have sealed."""
     store, connection = Store(), harness.connect(autocommit=True)
     window = store.windows.advance(connection, START)
     for number in (1, 2, 3):
@@ -36,7 +36,7 @@ def test_a_number_that_retention_has_deleted_is_not_sealed_again(harness: RelayH
     assert store.batches.oldest_seq(connection) == 3
 
 
-def test_a_strangers_batch_may_have_any_number(harness: RelayHarness) -> None:
+def test_foreign_batch_labels_are_rejected(harness: RelayHarness) -> None:
     harness.write()
     harness.relay().run_once()
     newest = Store().batches.newest(harness.db)
@@ -45,8 +45,8 @@ def test_a_strangers_batch_may_have_any_number(harness: RelayHarness) -> None:
     assert Store().batches.known_labels(harness.db, [ours, "1:abcdef01", f"{2**63}:abcdef01"]) == {ours}
 
 
-def test_a_range_begins_after_its_first_and_ends_with_its_last(harness: RelayHarness) -> None:
-    """Of batches and of positions alike."""
+def test_ranges_exclude_the_start_and_include_the_end(harness: RelayHarness) -> None:
+    """Applies to both batch numbers and positions."""
     store, db, relay = Store(), harness.db, harness.relay(batch_rows=2)
     ids = harness.write(6)
     relay.run_once()

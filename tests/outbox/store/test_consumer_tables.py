@@ -8,17 +8,17 @@ from outbox.store import Store
 from tests.support.relay_harness import TOPIC, RelayHarness
 
 
-def test_ledgers_are_looked_at_for_consumers_that_are_known_or_named(harness: RelayHarness) -> None:
+def test_ledger_rows_cover_registered_and_named_consumers(harness: RelayHarness) -> None:
     event_id, ledger = uuid7(), "INSERT INTO public.processed_messages (consumer, event_id) VALUES (%s, %s)"
     for consumer in ("known", "named", "neither"):
         harness.db.execute(ledger, (consumer, event_id))
-    Ledger("known").remember(harness.db, 3600, {TOPIC: (None, 0)})
+    Ledger("known").retention.register(harness.db, 3600, {TOPIC: (None, 0)})
     rows = Store().ledger_rows(harness.db, "public", event_id, ["named"])
     assert rows is not None
     assert [row.consumer for row in rows] == ["known", "named"]
 
 
-def test_a_ledger_that_our_role_may_not_read_is_none(harness: RelayHarness) -> None:
+def test_unreadable_ledger_returns_none(harness: RelayHarness) -> None:
     role = f"r{harness.prefix[:-1]}"
     harness.db.execute(f"CREATE ROLE {role}; GRANT SELECT ON public.consumer_retention TO {role}; SET ROLE {role}")
     try:

@@ -6,8 +6,8 @@ from outbox.store import Group, Store
 from tests.support.relay_harness import TOPIC, RelayHarness
 
 
-def test_a_pause_lasts_since_its_reason_began(harness: RelayHarness) -> None:
-    """Whoever writes it down again."""
+def test_pause_restarts_only_when_its_reason_changes(harness: RelayHarness) -> None:
+    """Saving the same reason again keeps the start time."""
     store, db = Store(), harness.db
     store.pauses.save(db, {"full": "length", "fuller": "length", "well": "memory"})
     db.execute("UPDATE public.outbox_pause SET since = since - interval '1 hour'")
@@ -18,7 +18,7 @@ def test_a_pause_lasts_since_its_reason_began(harness: RelayHarness) -> None:
     }
 
 
-def test_a_group_that_stands_still_is_seen_once_a_minute(harness: RelayHarness) -> None:
+def test_idle_group_is_refreshed_once_per_minute(harness: RelayHarness) -> None:
     store, db, group = Store(), harness.db, [Group(TOPIC, "wallet", 5)]
     seen = "SELECT seen_at > now() - interval '1 hour', acked_at > now() - interval '1 hour' FROM public.outbox_group"
     store.groups.save(db, group)

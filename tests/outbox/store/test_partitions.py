@@ -17,7 +17,7 @@ def partitions(harness: RelayHarness) -> list[str]:
     return [n for n in existing_partitions(harness.db, "public", "outbox") if n != "outbox_default"]
 
 
-def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(harness: RelayHarness) -> None:
+def test_new_partitions_take_over_default_partition_rows(harness: RelayHarness) -> None:
     harness.write(30)
     reader = Reader(harness)
     reader.read()
@@ -29,12 +29,12 @@ def test_partitions_are_made_ahead_and_rows_of_the_default_one_moved(harness: Re
         harness.one("SELECT array_agg((position, xid::text, event_id)::text ORDER BY position) FROM public.outbox")
         == rows
     )
-    reader.check_again()
-    assert reader.read() == []  # what was moved is not new
+    reader.assert_repeatable()
+    assert reader.read() == []  # moved rows are not read again
     assert Store().partitions.create(harness.db, 20, 2) == 0
 
 
-def test_partitions_are_made_while_writers_write(harness: RelayHarness) -> None:
+def test_partitions_are_created_during_writes(harness: RelayHarness) -> None:
     stop, failures, written = threading.Event(), [], []
 
     def write() -> None:
@@ -65,10 +65,10 @@ def test_partitions_are_made_while_writers_write(harness: RelayHarness) -> None:
     seen.extend(reader.read())
     assert not failures
     assert sorted(seen) == sorted(written)
-    reader.check_again()
+    reader.assert_repeatable()
 
 
-def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(harness: RelayHarness) -> None:
+def test_partition_creation_yields_to_an_open_writer(harness: RelayHarness) -> None:
     writer = harness.connect()
     harness.write(connection=writer)
     assert Store().partitions.create(harness.db, 10, 2) == 0
@@ -79,7 +79,7 @@ def test_a_partition_waits_for_an_open_writer_and_keeps_nobody_waiting(harness: 
 
 
 def test_a_reader_that_waits_for_the_move_of_rows_loses_none(harness: RelayHarness) -> None:
-    """The reader has its list of partitions when it comes to the lock on the default one, which is then emptied."""
+    """The reader lists the partitions, then blocks on the default partition while it is emptied."""
     ids = harness.write(3)
     mover, reader, seen = harness.connect(), Reader(harness), []
     pid = reader.connection.info.backend_pid
@@ -94,7 +94,7 @@ def test_a_reader_that_waits_for_the_move_of_rows_loses_none(harness: RelayHarne
 
 
 def test_a_writer_that_waits_for_a_new_partition_is_not_refused(harness: RelayHarness) -> None:
-    """Also where no row is moved: the writer has chosen the default partition when it comes to the lock."""
+    """The writer has already chosen the default partition when it blocks on the lock."""
     mover, writer, failures = harness.connect(), harness.connect(), []
 
     def write() -> None:

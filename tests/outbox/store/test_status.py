@@ -29,12 +29,12 @@ def test_relays_of_another_database_are_not_counted(database_url: str, empty_dat
         assert store.status.relay_count(connection) == 1
 
 
-def test_sizes_are_those_of_our_tables_alone(harness: RelayHarness) -> None:
+def test_sizes_cover_only_outbox_tables(harness: RelayHarness) -> None:
     harness.db.execute("CREATE TABLE public.theirs AS SELECT 1")
     assert set(Store().status.sizes(harness.db)) == {"outbox", "outbox_batch", "outbox_stream"}
 
 
-def test_only_jobs_have_a_time_to_run(harness: RelayHarness) -> None:
+def test_only_jobs_have_run_at(harness: RelayHarness) -> None:
     headers = {"runat": "2026-01-01T00:00:00Z"}
     with harness.db.transaction():
         record(harness.db, Event(topic=TOPIC, type="opened", payload=1, headers=headers))

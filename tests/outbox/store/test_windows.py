@@ -14,7 +14,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.window_reader import Reader
 
 
-class Explaining:
+class ExplainingConnection:
     """A connection that counts the buffers of each statement, by running it once more under EXPLAIN."""
 
     def __init__(self, connection: Connection) -> None:
@@ -41,7 +41,7 @@ def test_a_late_commit_is_read_when_it_commits_and_never_twice(harness: RelayHar
     late.commit()
     assert reader.read() == held
     assert reader.read() == []
-    reader.check_again()  # the first batch spans the position of the late one
+    reader.assert_repeatable()  # the first batch spans the position of the late one
 
 
 def test_rolled_back_rows_and_subtransactions(harness: RelayHarness) -> None:
@@ -57,7 +57,7 @@ def test_rolled_back_rows_and_subtransactions(harness: RelayHarness) -> None:
     assert reader.read() == []
     writer.commit()
     assert reader.read() == kept
-    reader.check_again()
+    reader.assert_repeatable()
 
 
 def test_a_prepared_transaction_is_read_when_it_is_committed(
@@ -74,13 +74,13 @@ def test_a_prepared_transaction_is_read_when_it_is_committed(
         assert reader.read() == others
         writer.tpc_commit()
         assert reader.read() == held
-        reader.check_again()
+        reader.assert_repeatable()
 
 
 def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_their_window(
     harness: RelayHarness,
 ) -> None:
-    """Ten writers that begin, write and end in every order; compared with what committed."""
+    """Ten writers interleave inserts, commits and rollbacks."""
     reader, expected, seen = Reader(harness, rows=7), [], []
     writers = [harness.connect() for _ in range(10)]
     open_events: dict[int, list[str]] = {}
@@ -103,10 +103,10 @@ def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_the
     seen += reader.read()
     assert len(expected) > 50
     assert sorted(seen) == sorted(expected)
-    reader.check_again()
+    reader.assert_repeatable()
 
 
-def test_sealed_rows_stay_whatever_happens_since(harness: RelayHarness) -> None:
+def test_sealed_batches_always_return_the_same_rows(harness: RelayHarness) -> None:
     reader, late = Reader(harness, rows=4), harness.connect()
     harness.write()
     harness.write(3, late)
@@ -121,7 +121,7 @@ def test_sealed_rows_stay_whatever_happens_since(harness: RelayHarness) -> None:
     harness.db.execute("VACUUM FREEZE public.outbox")
     harness.db.execute("CLUSTER public.outbox_default USING outbox_default_pkey")
     assert sum(len(ids) for _, ids in reader.batches) == 18
-    reader.check_again()
+    reader.assert_repeatable()
 
 
 def test_uncommitted_bulk_rows_are_not_walked(harness: RelayHarness) -> None:
@@ -133,14 +133,14 @@ def test_uncommitted_bulk_rows_are_not_walked(harness: RelayHarness) -> None:
         "SELECT gen_random_uuid(), %s, 'bulk', '' FROM generate_series(1, 30000)",
         (TOPIC,),
     )
-    explaining = Explaining(reader.connection)
-    for _ in range(3):  # the bulk's transaction is beyond what prev knows: the upper bound keeps it out
+    explaining = ExplainingConnection(reader.connection)
+    for _ in range(3):  # the upper xid bound excludes the bulk transaction
         reader.window = reader.store.windows.advance(explaining, reader.window)  # type: ignore[arg-type]
     harness.write()
     assert len(reader.read()) == 1
-    for _ in range(3):  # and now it is one that prev knows to be running
+    for _ in range(3):  # prev now lists it as running
         reader.window = reader.store.windows.advance(explaining, reader.window)  # type: ignore[arg-type]
-    # Once it may be: when a later transaction of anybody in the whole server has ended meanwhile.
+    # One scan is allowed: it occurs when any later transaction on the server finishes.
     assert sorted(explaining.buffers)[-2] < 20, explaining.buffers
     bulk.commit()
     assert len(reader.read()) == 30_000
@@ -158,12 +158,12 @@ def test_a_full_last_page_is_followed_by_an_empty_one(harness: RelayHarness) -> 
     assert reader.read() == []
 
 
-def test_pages_end_with_the_event_that_reaches_the_bytes(harness: RelayHarness) -> None:
+def test_page_ends_at_the_byte_limit(harness: RelayHarness) -> None:
     harness.write(7, payload="x" * 398)  # 400 bytes with its quotes
     assert [len(page) for page in Reader(harness, size_bytes=1000).pages()] == [3, 3, 1]
 
 
-def test_a_page_that_has_exactly_its_bytes_is_not_the_last(harness: RelayHarness) -> None:
+def test_page_exactly_at_the_byte_limit_is_not_the_last(harness: RelayHarness) -> None:
     harness.write(3, payload="x" * 498)
     assert [len(page) for page in Reader(harness, size_bytes=1000).pages()] == [2, 1]
 
@@ -174,8 +174,8 @@ def test_a_page_with_a_large_event_is_bounded_in_rows_too(harness: RelayHarness)
     assert [len(page) for page in Reader(harness, rows=10, size_bytes=1000).pages()] == [10, 2]
 
 
-def test_large_events_that_commit_late_bring_nothing_else_again(harness: RelayHarness) -> None:
-    """They are read by another statement."""
+def test_late_large_events_cause_no_duplicates(harness: RelayHarness) -> None:
+    """Large events use a different query."""
     reader, late, open_ = Reader(harness, rows=10, size_bytes=1000), harness.connect(), harness.connect()
     held = harness.write(connection=late, payload="x" * 500)
     published = harness.write(2)
@@ -183,7 +183,7 @@ def test_large_events_that_commit_late_bring_nothing_else_again(harness: RelayHa
     harness.write(connection=open_)
     late.commit()
     assert reader.read() == held
-    reader.check_again()
+    reader.assert_repeatable()
 
 
 def test_one_huge_event_is_a_page_by_itself(harness: RelayHarness) -> None:
