@@ -47,8 +47,8 @@ from consumer.operations.views import (
 from outbox.cli.commands import (
     Json,
     confirmed,
-    refuse_to_ask,
-    still_at_it,
+    reject_json_prompt,
+    report_elapsed,
 )
 from outbox.errors import SettingsError
 from outbox.retry import Stop
@@ -127,7 +127,7 @@ def requeue(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit, all)
-        refuse_to_ask(as_json and not yes and not dry_run)
+        reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection, by_version=past_gap)
         _print_selection(connection, operations, selection, chosen, as_json)
         if chosen and not dry_run and not yes and not confirmed("Requeue these dead letters?"):
@@ -155,7 +155,7 @@ def discard(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit, all)
-        refuse_to_ask(as_json and not yes and not dry_run)
+        reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection)
         _print_selection(connection, operations, selection, chosen, as_json)
         if chosen.held_back:
@@ -192,7 +192,7 @@ def export(
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit)
         written = 0
-        with _open_output(output) as file, connection.transaction(), still_at_it("exporting"):
+        with _open_output(output) as file, connection.transaction(), report_elapsed("exporting"):
             for letter, parts in operations.dead_letters_with_fields(connection, selection):
                 file.write(
                     json.dumps(failure_record(letter) | {"fields": field_records(field_pairs(parts), True)}) + "\n"

@@ -18,8 +18,8 @@ from consumer.operations.views import (
     failure_record,
 )
 from outbox.cli.commands import (
-    shown_steps,
     stop_on_signals,
+    with_progress,
 )
 from outbox.retry import Stop
 from outbox.text.formatting import plain
@@ -84,7 +84,7 @@ def run_steps(steps: Iterable[Progress], stopping: Stop, chosen: Chosen, label: 
     stop_on_signals(stopping.set)
     progress = Progress()
     try:
-        for step in shown_steps(steps, label, len(chosen), lambda step: step.seen):
+        for step in with_progress(steps, label, len(chosen), lambda step: step.seen):
             progress = step
     finally:
         _print_summary(progress, chosen, label, as_json)

@@ -22,10 +22,10 @@ from outbox.cli.commands import (
     Json,
     Rate,
     confirmed,
-    refuse_to_ask,
-    shown_steps,
-    still_at_it,
+    reject_json_prompt,
+    report_elapsed,
     stop_on_signals,
+    with_progress,
 )
 from outbox.errors import SettingsError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
@@ -72,7 +72,7 @@ def reconcile(
         with (
             outbox.transaction(),
             schemas.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,
-            still_at_it("comparing"),
+            report_elapsed("comparing"),
         ):
             schemas.check_revision(ledger, "consumer", settings.schema_name)
             now = store.events.now(outbox)
@@ -103,7 +103,7 @@ def reconcile(
             )
             done, published = False, 0
             try:
-                for step in shown_steps(steps, "repair", len(report.missing), lambda step: step.events):
+                for step in with_progress(steps, "repair", len(report.missing), lambda step: step.events):
                     published = step.events
                 done = not stopping.is_set()
             finally:
@@ -168,7 +168,7 @@ def forget(
 
     Example: consumer forget reports
     """
-    refuse_to_ask(as_json and not yes)
+    reject_json_prompt(as_json and not yes)
     if not (yes or confirmed(f"Deregister consumer {name} and allow cleanup of the ledger rows that only it needs?")):
         raise typer.Abort
     settings = load_settings(schema)

@@ -18,9 +18,9 @@ from consumer.worker.shared_state import notes
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
-    looked,
-    metered,
-    started,
+    create_metrics,
+    preflight_exit_code,
+    service_lifecycle,
 )
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
@@ -64,14 +64,14 @@ def run(
         supervisor = Supervisor(
             consumer,
             settings,
-            lambda: looked(lambda: examine(consumer, settings), strict=settings.strict),
-            metered(settings),
+            lambda: preflight_exit_code(lambda: examine(consumer, settings), strict=settings.strict),
+            create_metrics(settings),
         )
         if code := supervisor.run():
             raise typer.Exit(code)
         log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
         return
-    metrics = metered(settings)
+    metrics = create_metrics(settings)
     worker = (
         Worker(consumer, settings, observer=metrics)
         if settings.threads == 1
@@ -80,7 +80,7 @@ def run(
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds), metrics),
         draining(worker, settings.drain_seconds) as stop,
-        started(stop, lambda: examine(consumer, settings), strict=settings.strict),
+        service_lifecycle(stop, lambda: examine(consumer, settings), strict=settings.strict),
     ):
         log.info("consumer %s started", consumer.name, extra={"action": "consumer_started"})
         worker.run()

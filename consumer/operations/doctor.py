@@ -48,7 +48,7 @@ _PAUSE_SHARE = 0.8
 def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None) -> list[Finding]:
     """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding."""
     examination, limits, facts = Examination(), limits or Limits(), None
-    connection = examination.ask(lambda: connect(settings, "consumer doctor"))
+    connection = examination.attempt(lambda: connect(settings, "consumer doctor"))
     if connection is not None:
         with closing(connection):
             facts = examination.facts(connection, settings)

@@ -244,7 +244,7 @@ def test_concurrent_repairs_survive_redis_data_loss(database_url: str, own_valke
                 server.kill()
                 server.start()
             assert [process.wait(120) for process in repairs] == [3, 3], log.read_text()
-            assert re.search("anew|restart", log.read_text(), re.IGNORECASE)
+            assert "restarting" in log.read_text()
         eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)), 60)
         consumer.terminate()
         assert consumer.wait(30) == 0
