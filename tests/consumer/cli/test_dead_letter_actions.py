@@ -241,7 +241,7 @@ def test_an_interrupted_requeue_can_be_resumed(cli: DeadLetterCommands) -> None:
         eventually(lambda: not cli.all(sessions))
         assert (waiting() > before) == (end == "terminate"), "only a graceful stop commits the current page"
     assert process.returncode == 1
-    assert "of 1,000" in errors
+    assert "200 of 800" in errors
     assert "requeued" in output
     assert 0 < waiting() < 1000
     places = "SELECT count(*) FROM processed_messages JOIN message_failures USING (event_id) WHERE outcome = 'waiting'"
