@@ -18,6 +18,7 @@ from outbox.cli.commands import (
     warn_of_unknown_variables,
 )
 from outbox.errors import SettingsError
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings, check_schema, database_url_from_environment
 from outbox.transport import CONSUMER_NAME
@@ -80,7 +81,7 @@ def open_operations(name: str | None, schema: str | None) -> Iterator[tuple[Conn
         hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
         raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}{hint}")
     schema = check_schema(schema or os.environ.get("CONSUMER_SCHEMA") or "public")
-    with schemas.connect(database_url_from_environment(), "consumer dead", autocommit=True) as connection:
+    with connections.connect(database_url_from_environment(), "consumer dead", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", schema)
         try:
             yield connection, Operations(name or "", schema)

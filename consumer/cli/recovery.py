@@ -29,6 +29,7 @@ from outbox.cli.commands import (
 )
 from outbox.errors import SettingsError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.settings import RelaySettings, address_from_environment
@@ -71,7 +72,7 @@ def reconcile(
     with operations.opened(relay_settings) as (store, outbox, transport):
         with (
             outbox.transaction(),
-            schemas.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,
+            connections.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,
             report_elapsed("comparing"),
         ):
             schemas.check_revision(ledger, "consumer", settings.schema_name)
@@ -173,7 +174,7 @@ def forget(
         raise typer.Abort
     settings = load_settings(schema)
     url = settings.database_url.get_secret_value()
-    with schemas.connect(url, "consumer forget", autocommit=True) as connection:
+    with connections.connect(url, "consumer forget", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", settings.schema_name)
         deleted, inactive_seconds = Ledger(name, settings.schema_name).retention.deregister(
             connection, _INACTIVE_SECONDS

@@ -141,9 +141,6 @@ class Ledger:
     def keeper(self, *args: Any, **kwargs: Any) -> RetentionHolder | None:
         return self.retention.holder(*args, **kwargs)  # TRANSITION: use retention.holder
 
-    def forget_consumer(self, *args: Any, **kwargs: Any) -> tuple[int, float | None]:
-        return self.retention.deregister(*args, **kwargs)  # TRANSITION: use retention.deregister
-
     def make_partitions(self, *args: Any, **kwargs: Any) -> int:
         return self.partitions.create(*args, **kwargs)  # TRANSITION: use partitions.create
 

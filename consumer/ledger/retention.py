@@ -163,7 +163,7 @@ class LedgerPartitions:
     def create(self, connection: Connection, days: int, ahead: int) -> int:
         """Create current and future ledger partitions of `days` days of UUIDv7 IDs, and return how many.
 
-        See `outbox.postgres.partitions.Partitions.make`.
+        See `outbox.postgres.partitions.Partitions.create`.
 
         Args:
             connection: In autocommit mode.
@@ -171,7 +171,7 @@ class LedgerPartitions:
         now, width = _now_ms(connection), days * _DAY_MS
         present = self._partitions.present(connection)
         low = max([now - now % width, *(found.high for found in present if found.low <= now)])
-        return self._partitions.make(connection, low, now + ahead * width, width, busy=now)
+        return self._partitions.create(connection, low, now + ahead * width, width, busy=now)
 
     def seconds_ahead(self, connection: Connection) -> float:
         """Return the seconds of contiguous partition coverage from now; 0 if the present is not covered."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from outbox.postgres.roles import Rights, Role, both
+from outbox.postgres.roles import Privileges, Role, merge_privileges
 
 #: Privileges for consuming, excluding those that handlers need on application tables.
-CONSUMING: Final[Rights] = {
+CONSUMING: Final[Privileges] = {
     "consumer_schema_version": "SELECT",
     "processed_messages": "SELECT, INSERT, UPDATE, DELETE",
     "entity_versions": "SELECT, INSERT, UPDATE",
@@ -17,12 +17,12 @@ CONSUMING: Final[Rights] = {
     "consumer_retention": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: Additional privileges for retention cleanup.
-MAINTENANCE: Final[Rights] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
-DEAD_LETTERS: Final[Rights] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
+MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
+DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
 
-_READING: Final[Rights] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
+_READING: Final[Privileges] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
 #: Requeue, discard, cancel and forget. Locking a row requires UPDATE.
-_OPERATING: Final[Rights] = {
+_OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
     "dead_letters": "UPDATE, DELETE",
@@ -32,11 +32,13 @@ _OPERATING: Final[Rights] = {
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.
 ROLES: Final[Mapping[str, Role]] = {
     "consumer": Role(
-        "runs `consumer run`", both(CONSUMING, both(MAINTENANCE, DEAD_LETTERS)), owns="processed_messages"
+        "runs `consumer run`",
+        merge_privileges(CONSUMING, merge_privileges(MAINTENANCE, DEAD_LETTERS)),
+        owns="processed_messages",
     ),
     "relay": Role("reads the ledger's retention", {"consumer_retention": "SELECT"}),
     "operator": Role(
-        "requeues and discards dead letters, cancels jobs", both(_READING, _OPERATING), sees_sessions=True
+        "requeues and discards dead letters, cancels jobs", merge_privileges(_READING, _OPERATING), sees_sessions=True
     ),
     "monitor": Role("has read-only access, including payloads", _READING, sees_sessions=True),
 }

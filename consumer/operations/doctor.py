@@ -33,8 +33,8 @@ from outbox.doctor import (
     warning,
 )
 from outbox.errors import StreamUnusable
-from outbox.postgres import schema as schemas
-from outbox.postgres.roles import both
+from outbox.postgres import poolers
+from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration
 from outbox.transport import Router, StreamInfo, side_stream, streams_of
@@ -88,7 +88,7 @@ def _settings(facts: DatabaseFacts, settings: ConsumerSettings) -> Iterator[Find
 
 
 def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Finding]:
-    if isinstance(settings.prepare_threshold, int) and schemas.shares_prepared(connection):
+    if isinstance(settings.prepare_threshold, int) and poolers.shares_prepared(connection):
         yield error(
             "prepared-statements",
             "CONSUMER_PREPARE_THRESHOLD is set, but the pooler shares prepared statements between clients: "
@@ -102,7 +102,9 @@ def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Fi
 
 def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) -> Iterator[Finding]:
     never_expire = settings.dead_letter_retention_days is None
-    yield upkeep_rights(connection, ledger.schema, MAINTENANCE if never_expire else both(MAINTENANCE, DEAD_LETTERS))
+    yield upkeep_rights(
+        connection, ledger.schema, MAINTENANCE if never_expire else merge_privileges(MAINTENANCE, DEAD_LETTERS)
+    )
     yield partition_rights(connection, ledger.schema, "processed_messages")
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)

@@ -25,6 +25,7 @@ from consumer.ledger import Connection, FailedMessage, Operations, Selection, re
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
 from outbox.transport import JobState, ListTransport, Settled, Transport, queue_of
@@ -262,7 +263,7 @@ def open_job_admin(settings: Settings, schema: str) -> Iterator[JobAdmin]:
     )
     try:
         url = settings.database_url.get_secret_value()
-        with schemas.connect(url, "consumer jobs", autocommit=True) as connection:
+        with connections.connect(url, "consumer jobs", autocommit=True) as connection:
             schemas.check_revision(connection, "consumer", schema)
             yield JobAdmin(connection, schema, lists)
     finally:

@@ -14,7 +14,7 @@ import pytest
 from consumer.ledger import Ledger
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.store import Store
 from tests.support.ledger_retention import (
     DAY,
@@ -207,7 +207,7 @@ def test_cleanup_continues_promptly_while_expired_rows_remain(
 
 
 def test_expired_partitions_are_dropped_and_other_rows_deleted_in_batches(database_url: str) -> None:
-    with schemas.connect(database_url, "test", autocommit=True) as connection:
+    with connections.connect(database_url, "test", autocommit=True) as connection:
         queries = Ledger("ledger")
         day = 86_400_000
         row = connection.execute("SELECT (extract(epoch FROM now()) * 1000)::bigint").fetchone()
