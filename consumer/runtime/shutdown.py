@@ -49,9 +49,12 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
             return
         expired.set()
         _log.error(
-            "not done within CONSUMER_DRAIN_SECONDS (%g): what is in work is rolled back and handed back; exit code %d",
-            seconds, EXIT_CODE, extra={"action": "drain_expired"},
-        )  # fmt: skip
+            "shutdown exceeded CONSUMER_DRAIN_SECONDS (%g): rolling back open transactions, releasing unacknowledged "
+            "deliveries and exiting with code %d; committed events are deduplicated on redelivery",
+            seconds,
+            EXIT_CODE,
+            extra={"action": "drain_expired"},
+        )
         last = threading.Timer(_LAST_SECONDS, os._exit, [EXIT_CODE])
         last.daemon = True
         last.start()
@@ -74,6 +77,8 @@ def _handed_back(hand_back: Callable[[], None]) -> None:
         hand_back()
     except Exception as error:  # the process must exit regardless
         _log.warning(
-            "could not hand back everything, others take it over later: %s: %s", type(error).__name__, error,
+            "could not hand back everything, others take it over later: %s: %s",
+            type(error).__name__,
+            error,
             extra={"action": "not_handed_back"},
-        )  # fmt: skip
+        )

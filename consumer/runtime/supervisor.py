@@ -116,9 +116,11 @@ class Supervisor:
                 self._start(place)
             _log.info(
                 "consumer %s started, %d processes of %d threads",
-                self._consumer.name, self._settings.processes, self._settings.threads,
+                self._consumer.name,
+                self._settings.processes,
+                self._settings.threads,
                 extra={"action": "consumer_started"},
-            )  # fmt: skip
+            )
             while self._at_work():
                 self._wait()
                 self._reap()
@@ -176,12 +178,12 @@ class Supervisor:
         settings = self._settings
         try:
             observer = self._forwarder.send if self._forwarder else None
-            crew = WorkerPool(self._consumer, settings, place.notes, place.wills, observer=observer)
-            with draining(crew, settings.drain_seconds) as stop:
+            pool = WorkerPool(self._consumer, settings, place.notes, place.wills, observer=observer)
+            with draining(pool, settings.drain_seconds) as stop:
                 signal.signal(signal.SIGTERM, lambda _signum, _frame: stop())
                 unblock()
                 self._end_with_parent(stop)
-                crew.run()
+                pool.run()
         except OutboxError as error:
             print_error(str(error))
             if not error.retryable:
@@ -309,10 +311,14 @@ class Supervisor:
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
         at = sum(len(will.deliveries) + len(will.rows) for will in left)
         _log.warning(
-            "process %d of consumer %s ended %s%s; another takes its place%s", pid, self._consumer.name, how,
-            f", while a handler was at {at} events" if at else "", f" in {place.pause:.1f} s" if place.pause else "",
+            "process %d of consumer %s ended %s%s; another takes its place%s",
+            pid,
+            self._consumer.name,
+            how,
+            f", while a handler was at {at} events" if at else "",
+            f" in {place.pause:.1f} s" if place.pause else "",
             extra={"action": "process_ended", "exit_code": code},
-        )  # fmt: skip
+        )
 
     @staticmethod
     def _put_off(place: _Place) -> None:

@@ -20,7 +20,8 @@ from outbox.telemetry import Observer
 class WorkerPool:
     """Runs one worker per note, with the lifecycle methods of `Worker`.
 
-    Only the first worker runs suspected poison messages, so that one's crash is not counted against another.
+    Only the first worker recovers crash records and leases suspected poison messages from PostgreSQL, so that one's
+    crash is not counted against another. Any worker can run those that it reclaims from Redis.
 
     Args:
         notes: The state of each worker.

@@ -84,9 +84,11 @@ class Claims:
                 if not self._ended.is_set():
                     _log.log(
                         logging.DEBUG if isinstance(error, TransportError) else logging.ERROR,
-                        "cannot renew claims now: %s", error, extra={"action": "not_renewed"},
+                        "cannot renew claims now: %s",
+                        error,
+                        extra={"action": "not_renewed"},
                         exc_info=None if isinstance(error, TransportError) else error,
-                    )  # fmt: skip
+                    )
 
     def _renew(self) -> None:
         with self._asking:
@@ -102,8 +104,10 @@ class Claims:
                 "lost claim: %d deliveries that this process holds are no longer its own: others took them over, since it did not "
                 "renew them in time (frozen, or cut off from Redis), or Redis lost them; the ledger sees to it that they are "
                 "applied once; the first is %s %s",
-                len(new), *min(new), extra={"action": "claim_lost", "lost": len(new)},
-            )  # fmt: skip
+                len(new),
+                *min(new),
+                extra={"action": "claim_lost", "lost": len(new)},
+            )
 
 
 def _name(delivery: Delivery) -> tuple[str, str]:
@@ -147,7 +151,10 @@ class Recovery:
                 _log.error(
                     "%d entries of stream %s were deleted while pending for %s, the first is %s: somebody trims or "
                     "deletes entries that are not acknowledged",
-                    len(claim.missing), stream, self.group, claim.missing[0],
+                    len(claim.missing),
+                    stream,
+                    self.group,
+                    claim.missing[0],
                     extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
-                )  # fmt: skip
+                )
         return found, missing, more

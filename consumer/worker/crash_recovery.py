@@ -15,9 +15,13 @@ from dataclasses import dataclass, field, replace
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.processor import Processor
+from consumer.worker.context import WorkerContext
+from consumer.worker.held import HeldDeliveries
 from consumer.worker.shared_state import CrashRecord
+from consumer.worker.subscription import Subscription
 from outbox.envelope import is_queue
 from outbox.errors import GroupLost, StreamUnusable, TransportError
+from outbox.scheduler import Timer
 from outbox.transport import Delivery, Transport
 from outbox.transport.base import Settled
 
@@ -27,6 +31,8 @@ _log = logging.getLogger("consumer.inheritance")
 SUSPECT_AFTER = 2
 #: Maximum deliveries recovered per stream. The rest follow in the next pass, or when their claims expire.
 _MOST = 10_000
+#: Delays before repeating crash recovery: while rows are locked, and for the final pass.
+_HELD_SECONDS, _AGAIN_SECONDS = 0.05, 1.0
 #: Outcomes that change the status of a waiting job.
 _ENDS = (Outcome.APPLIED, Outcome.IGNORED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED)
 
@@ -36,54 +42,57 @@ class RecoveredDeliveries:
     """Deliveries recovered from a crashed worker.
 
     Attributes:
-        innocent: Deliveries that were not running at the crash.
+        unaffected: Deliveries that were not running at the crash.
         suspects: Possible causes. Each runs in isolation and counts as delivered only then.
-        told: Number of deliveries that the crash was recorded against.
+        recorded: Number of deliveries that the crash was recorded against.
         held: Number to check again because another transaction, probably the dead worker's, locks their rows.
     """
 
-    innocent: list[Delivery] = field(default_factory=list)
+    unaffected: list[Delivery] = field(default_factory=list)
     suspects: list[Delivery] = field(default_factory=list)
-    told: int = 0
+    recorded: int = 0
     held: int = 0
 
 
-def settle(
-    will: CrashRecord,
+def recover(
+    crash: CrashRecord,
     processor: Processor,
     transport: Transport,
     group: str,
     name: str,
     streams: Sequence[str],
-    estate: RecoveredDeliveries,
+    recovered: RecoveredDeliveries,
 ) -> None:
     """Take over a crashed worker's deliveries.
 
     Args:
         name: The replacement worker's name in the group.
-        estate: Receives the recovered deliveries. The caller owns them even if this function raises.
+        recovered: Receives the recovered deliveries. The caller owns them even if this function raises.
 
     Raises:
         TransportError: Redis failed; retry later.
         DatabaseUnavailable: PostgreSQL failed; retry later.
     """
-    _settle_leased(will, processor, transport, estate)
+    _recover_leased(crash, processor, transport, recovered)
     for stream in streams:
         try:
-            left = transport.left(group, will.name, stream, _MOST)
+            left = transport.left(group, crash.name, stream, _MOST)
         except (GroupLost, StreamUnusable):
             continue
-        if len(will.deliveries) == 1:
-            for delivery in [d for d in left if _name(d) in will.deliveries]:
+        if len(crash.deliveries) == 1:
+            for delivery in [d for d in left if _name(d) in crash.deliveries]:
                 left.remove(delivery)
-                if item := _said(processor, delivery, estate):
+                if item := _record_crash(processor, delivery, recovered):
                     transport.ack(group, [delivery], *([[item.settled]] if is_queue(stream) else []))
-        _take_over(will, left, lambda those: transport.inherit(group, name, will.name, those), estate)
-    if estate.innocent or estate.suspects:
+        _take_over(crash, left, lambda those: transport.inherit(group, name, crash.name, those), recovered)
+    if recovered.unaffected or recovered.suspects:
         _log.info(
             "took over from %s: %d deliveries, and %d to be run alone",
-            will.name, len(estate.innocent), len(estate.suspects), extra={"action": "inherited"},
-        )  # fmt: skip
+            crash.name,
+            len(recovered.unaffected),
+            len(recovered.suspects),
+            extra={"action": "inherited"},
+        )
 
 
 def _name(delivery: Delivery) -> tuple[str, str]:
@@ -91,47 +100,49 @@ def _name(delivery: Delivery) -> tuple[str, str]:
 
 
 def _take_over(
-    will: CrashRecord,
+    crash: CrashRecord,
     left: Sequence[Delivery],
     inherit: Callable[[Sequence[Delivery]], list[Delivery]],
-    estate: RecoveredDeliveries,
+    recovered: RecoveredDeliveries,
 ) -> None:
     """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase."""
-    innocent, suspects = [], []
+    unaffected, suspects = [], []
     for delivery in left:
-        count = delivery.count + (not will.explained)
-        if will.many or _name(delivery) in will.deliveries or count > SUSPECT_AFTER:
+        count = delivery.count + (not crash.explained)
+        if crash.many or _name(delivery) in crash.deliveries or count > SUSPECT_AFTER:
             suspects.append(delivery)
         else:
-            innocent.append(replace(delivery, count=count))
-    estate.innocent += inherit(innocent)
-    estate.suspects += [replace(d, count=d.count + 1) for d in inherit(suspects)]
+            unaffected.append(replace(delivery, count=count))
+    recovered.unaffected += inherit(unaffected)
+    recovered.suspects += [replace(d, count=d.count + 1) for d in inherit(suspects)]
 
 
-def _settle_leased(will: CrashRecord, processor: Processor, transport: Transport, estate: RecoveredDeliveries) -> None:
-    if will.lease is None:
+def _recover_leased(
+    crash: CrashRecord, processor: Processor, transport: Transport, recovered: RecoveredDeliveries
+) -> None:
+    if crash.lease is None:
         return
-    innocent = []
-    for row in processor.leased(will.lease):
-        if will.many or row.id in will.rows or not will.explained:
-            if item := _said(processor, row, estate):
-                tell_ended(transport, [item])
+    unaffected = []
+    for row in processor.leased(crash.lease):
+        if crash.many or row.id in crash.rows or not crash.explained:
+            if item := _record_crash(processor, row, recovered):
+                update_job_statuses(transport, [item])
         else:
-            innocent.append(row)
-    if innocent:
-        processor.release(innocent)
+            unaffected.append(row)
+    if unaffected:
+        processor.release(unaffected)
 
 
-def _said(processor: Processor, delivery: Delivery, estate: RecoveredDeliveries) -> Item | None:
+def _record_crash(processor: Processor, delivery: Delivery, recovered: RecoveredDeliveries) -> Item | None:
     """Record a crash against a delivery. Return None if it could not be recorded."""
     item = processor.died(delivery)
     done = item.outcome not in (None, Outcome.HELD)
-    estate.told += done
-    estate.held += not done
+    recovered.recorded += done
+    recovered.held += not done
     return item if done else None
 
 
-def tell_ended(transport: Transport, items: Sequence[Item]) -> None:
+def update_job_statuses(transport: Transport, items: Sequence[Item]) -> None:
     """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
     ended: dict[str, dict[uuid.UUID, Settled]] = {}
     for item in items:
@@ -144,3 +155,55 @@ def tell_ended(transport: Transport, items: Sequence[Item]) -> None:
             transport.settle(stream, some)
         except TransportError as error:
             _log.debug("not said in queue %s what has become of %d jobs: %s", stream, len(some), error)
+
+
+class CrashRecovery:
+    """Recovers the deliveries of a worker's crashed predecessors."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        processor: Processor,
+        subscription: Subscription,
+        held: HeldDeliveries,
+        records: Sequence[CrashRecord],
+    ) -> None:
+        self._consumer, self._transport = context.consumer, context.transport
+        self._name, self._state = context.name, context.state
+        self._processor, self._subscription, self._held = processor, subscription, held
+        self._records = list(records)
+        self._timer = Timer()
+        self._first_pass_done = False
+
+    def run_due(self) -> None:
+        """Record previous workers' crashes and take over their deliveries.
+
+        A second pass follows, because Redis may have delivered to them before it noticed the disconnect.
+        """
+        if not self._records or not self._timer.is_due():
+            return
+        held = 0
+        for crash in self._records:
+            recovered = RecoveredDeliveries()
+            try:
+                recover(
+                    crash,
+                    self._processor,
+                    self._transport,
+                    self._consumer.name,
+                    self._name,
+                    self._subscription.streams,
+                    recovered,
+                )
+            finally:
+                self._held.fetched += recovered.unaffected
+                self._held.suspects += recovered.suspects
+            held += recovered.held
+            if recovered.recorded:
+                self._state.worked()
+        self._subscription.remove_workers([crash.name for crash in self._records])
+        self._timer.reset((_HELD_SECONDS if held else _AGAIN_SECONDS))
+        if not held:
+            self._state.settled(len(self._records))
+            self._records = [] if self._first_pass_done else [CrashRecord(crash.name) for crash in self._records]
+            self._first_pass_done = True

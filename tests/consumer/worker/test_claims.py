@@ -537,7 +537,7 @@ def test_o_87_what_does_not_end_in_time_is_rolled_back_and_handed_back(site: Con
     eventually(lambda: not sleeping(site), 5)
     assert site.state() == (0, 0, 0, 0)
     assert site.delivered() == [0, 0]
-    assert "not done within CONSUMER_DRAIN_SECONDS (0.3)" in site.output()
+    assert "CONSUMER_DRAIN_SECONDS (0.3)" in site.output()
     assert "handler failed" not in site.output()
     gate.touch()
     site.consumer(CONSUMER_CLAIM_SECONDS="60")

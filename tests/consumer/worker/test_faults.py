@@ -148,7 +148,7 @@ def test_o_18_commit_without_an_answer(site: ConsumerHarness) -> None:
             check_seconds=0.2, block_seconds=0.2, backoff_max_seconds=0.05,
         )  # fmt: skip
         worker = Worker(consumer, settings)
-        worker._prepare()  # its partitions commit too
+        worker._maintenance.run_due()  # its partitions commit too
         proxy.cut_at(b"COMMIT", cut_ten_of_twenty)
         ack = worker._transport.ack
 

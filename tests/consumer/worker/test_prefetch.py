@@ -44,9 +44,9 @@ def read_ahead(worker: Worker, transport: MemoryTransport) -> None:
     """Work until the rest has been read, and not begun; on a busy machine as on a quick one, which reads more at once."""
     found = Counter[Outcome]()
     for _ in range(3):
-        worker._pace.quick = EVENTS
+        worker._sizer.quick = EVENTS
         found += worker.run_once()
-    worker._pace.quick = EVENTS
+    worker._sizer.quick = EVENTS
     assert found == {APPLIED: FIRST}
     eventually(lambda: transport.pending("ledger", TOPIC) == EVENTS - FIRST)
 
@@ -193,10 +193,10 @@ def test_slow_events_are_left_to_others(database: Database, start: Callable[...,
     transport = filled(MemoryTransport())
     worker = start(many(), transport, claim_seconds=60)
     worker.run_once(), worker.run_once()
-    worker._pace.quick = 10  # events in half a second
+    worker._sizer.quick = 10  # events in half a second
     assert worker.run_once() == {APPLIED: 10}
     assert transport.pending("ledger", TOPIC) == 246
-    assert worker._pace.count == 40  # and no more are read at once
+    assert worker._sizer.count == 40  # and no more are read at once
 
 
 def test_events_that_become_slow_are_committed_before_all_of_a_batch_has_run(
@@ -255,12 +255,12 @@ def test_one_answer_has_few_events_whatever_the_last_were_like(
     transport = Watched()
     worker = start(many(), transport)
     for _ in range(3):
-        filled(transport, worker._pace.count)
+        filled(transport, worker._sizer.count)
         worker.run_once()
-    worker._pace.count = worker._pace.quick = 1000
+    worker._sizer.count = worker._sizer.quick = 1000
     for _ in range(1000):
         transport.add(TOPIC, entry(payload={"text": "x" * 100_000}))
     asked.clear()
     assert worker.run_once() == {APPLIED: 256}
     assert [count for count, size in asked if size] == [256]
-    assert worker._pace.count < 256
+    assert worker._sizer.count < 256

@@ -276,7 +276,7 @@ def dies(transport: MemoryTransport, worker: Worker, monkeypatch: pytest.MonkeyP
     with pytest.raises(Died):
         for _ in range(50):
             worker.run_once()
-    monkeypatch.setattr(worker, "_hand_back", lambda: None)
+    monkeypatch.setattr(worker, "_leave_groups", lambda: None)
     for state in transport._group("ledger", TOPIC).pending.values():
         state.delivered_at = float("-inf")
 
@@ -582,7 +582,7 @@ def test_a_handler_that_makes_its_transaction_read_only_is_no_outage(
 def test_the_ledger_is_looked_after_whatever_a_handler_has_set(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker._PARTITION_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.maintenance._PARTITION_SECONDS", 0)
     role = f"weak_{uuid7().hex}"
     database.connection.execute(f"CREATE ROLE {role}")
     transport = MemoryTransport()

@@ -391,14 +391,14 @@ def test_o_55_names_of_two_hundred_restarts_do_not_pile_up(
             there.close()
     assert names(site) == {f"pod-{n}" for n in range(0, 200, 2)}
     assert site.pending() == 50
-    monkeypatch.setattr("consumer.worker._LEFT_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.subscription._ABANDONED_SECONDS", 0.05)
     worker = site.worker(wallet(), process_name="ours", claim_seconds=3600)
     eventually(lambda: worker.run_once() is not None and len(names(site)) <= 50 + 1, 20)
     assert names(site) - {"ours"} == {f"pod-{n}" for n in range(2, 200, 4)}
     assert (site.effects, site.pending()) == (150, 50), "nothing pending is lost"
     heir = site.worker(wallet(), process_name="heir")
     eventually(lambda: heir.run_once() is not None and site.effects == 200, 20)
-    heir._names_due = 0.0
+    heir._maintenance._names_timer.due_at = 0.0
     eventually(lambda: heir.run_once() is not None and names(site) <= {"ours", "heir"}, 20)
     assert (site.pending(), site.count("SELECT count(*) FROM public.processed_messages")) == (0, 200)
 
@@ -430,9 +430,9 @@ def test_o_55_names_that_crashed_processes_left_go_when_they_are_long_idle(
     worker = site.worker(wallet(), process_name="ours", claim_seconds=60)
     assert drain(worker, 1) == {APPLIED: 1}
     assert len(names(site)) == 22  # an hour is not over
-    monkeypatch.setattr("consumer.worker._LEFT_SECONDS", 0.05)
-    worker._names_due = 0
-    eventually(lambda: worker.run_once() is not None and setattr(worker, "_names_due", 0) is None
+    monkeypatch.setattr("consumer.worker.subscription._ABANDONED_SECONDS", 0.05)
+    worker._maintenance._names_timer.due_at = 0
+    eventually(lambda: worker.run_once() is not None and setattr(worker._maintenance._names_timer, "due_at", 0) is None
                and names(site) <= {"busy", "ours"})  # fmt: skip
     assert "busy" in names(site)
     assert site.pending() == 1

@@ -1,0 +1,15 @@
+"""Run one consumer in one thread.
+
+- `loop`: `Worker`, its main loop and shutdown. `context` has the dependencies that its parts share.
+- `subscription`: streams, consumer groups and checks against the relay's settings.
+- `fetcher`: alternates between `reader` (with `prefetch`), `reclaim` and `retries`, subject to `limits`.
+- `held`, `claims`: ownership, renewal, acknowledgement and release of deliveries.
+- `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
+- `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
+- `maintenance`: ledger partitions, retention and stream cleanup.
+"""
+
+from consumer.worker.loop import Worker, _worth_retrying  # TRANSITION: use consumer.worker.loop._worth_retrying
+from consumer.worker.maintenance import MARGIN_SECONDS
+
+__all__ = ["MARGIN_SECONDS", "Worker", "_worth_retrying"]

@@ -1,0 +1,100 @@
+"""Choose the source of the next deliveries."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from consumer.processing.outcomes import DEAD, PARKED, RETRY, Outcome
+from consumer.processing.processor import Processor
+from consumer.worker.batch_size import BatchSizer
+from consumer.worker.context import WorkerContext
+from consumer.worker.held import HeldDeliveries
+from consumer.worker.limits import FailureLimits
+from consumer.worker.reader import DeliveryReader
+from consumer.worker.reclaim import Reclaimer
+from consumer.worker.retries import RetryPoller
+from consumer.worker.subscription import Subscription
+from outbox.transport import Delivery
+
+#: Maximum blocking time per read, so that a stop request is noticed.
+_STOP_SECONDS = 1.0
+
+
+class Fetcher:
+    """Alternates between new deliveries, reclaimed deliveries and retries."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        processor: Processor,
+        subscription: Subscription,
+        sizer: BatchSizer,
+        held: HeldDeliveries,
+        *,
+        suspects: bool,
+    ) -> None:
+        self._settings, self._stopping = context.settings, context.stopping
+        self._subscription, self._held = subscription, held
+        self.reader = DeliveryReader(context, subscription, sizer, held)
+        self.retries = RetryPoller(context, processor, sizer, suspects)
+        self.limits = FailureLimits(context, processor)
+        self._reclaimer = Reclaimer(context, subscription, sizer, held)
+        self._idle = False  # the last read was empty
+        self._suspect_ran = False
+        self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
+        self._redeliveries_first = False
+
+    def fetch(self) -> list[Delivery]:
+        """Fetch new, reclaimed and due deliveries in rotation, one page at a time, so that none starves.
+
+        Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
+        """
+        if self._held.suspects and not self._suspect_ran and self._reclaimer.suspects_timer.is_due():
+            return self._next_suspect()
+        self._suspect_ran = False
+        self._redeliveries_first = not self._redeliveries_first
+        if self._redeliveries_first:
+            for source in tuple(self._redelivery_sources):
+                if found := source():
+                    self._redelivery_sources.remove(source)
+                    self._redelivery_sources.append(source)
+                    return found
+        self._redeliveries_first = False
+        found = self._read()
+        self._idle = not found
+        return found or self._next_suspect()
+
+    def reschedule(self, counts: Counter[Outcome]) -> None:
+        """Poll for retries and check the limits sooner if a group had failures."""
+        if counts[RETRY] or counts[PARKED]:
+            self.limits.timer.trigger(self.retries.poll_soon(self._idle))
+        if counts[DEAD]:
+            self.limits.timer.trigger()
+
+    def _next_suspect(self) -> list[Delivery]:
+        self._suspect_ran = True
+        return self._reclaimer.next_suspect()
+
+    def _reclaim(self) -> list[Delivery]:
+        return [] if self.limits.too_many_retries else self._reclaimer.reclaim()
+
+    def _lease(self) -> list[Delivery]:
+        return self.retries.lease(self._idle, self._reclaimer.timer.due_at)
+
+    def _read(self) -> list[Delivery]:
+        """Read new deliveries, blocking until other work is due.
+
+        If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
+        """
+        if self._subscription.usable is None:
+            return []
+        due = min(self.retries.timer.due_at, self.retries.wake_timer.due_at, self.limits.timer.due_at)
+        if not self.limits.too_many_retries:  # otherwise reclaiming is paused too
+            due = min(0.0 if self._held.suspects else self._reclaimer.timer.due_at, due)
+        wait = min(self._settings.block_seconds, _STOP_SECONDS, max(0.0, due - time.monotonic()))
+        if self.limits.too_many_retries:
+            self._stopping.wait(max(0.001, wait))
+            return []
+        return self.reader.read(wait)

@@ -1,0 +1,61 @@
+"""Track deliveries from fetch to acknowledgement or release."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from consumer.ledger import LeasedRetry
+from consumer.processing.outcomes import Item
+from consumer.processing.processor import Processor
+from consumer.worker.claims import Claims
+from consumer.worker.context import WorkerContext
+from consumer.worker.prefetch import Prefetcher
+from outbox.transport import Delivery
+
+
+class HeldDeliveries:
+    """The deliveries that a worker owns. The renewal and shutdown threads also read the lists."""
+
+    def __init__(self, context: WorkerContext, processor: Processor) -> None:
+        self._consumer = context.consumer
+        self._transport = context.transport
+        self._name = context.name
+        self._stopping = context.stopping
+        self._processor = processor
+        self.fetched: list[Delivery] = []  # fetched deliveries, including running
+        self.running: list[Delivery] = []
+        self.suspects: list[Delivery] = []  # run last, in isolation; counted as delivered only then
+        self.unacknowledged: list[Item] = []
+        self.prefetcher = Prefetcher()
+        self.claims = Claims(
+            self._transport, self._consumer.name, self._name, context.settings.claim_seconds, self._renewable
+        )
+
+    def all(self) -> list[Delivery]:
+        """Return this worker's fetched and leased deliveries, waiting for any prefetch."""
+        return [*self.fetched, *self.suspects, *self.prefetcher.wait()]
+
+    def release(self, deliveries: Sequence[Delivery]) -> None:
+        try:
+            self.claims.hand_back(pending_in_redis(deliveries))
+        finally:
+            if waiting := [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]:
+                self._processor.release(waiting)
+
+    def _renewable(self) -> list[Delivery]:
+        """Return the deliveries to renew. During shutdown that is only the current group; the rest are released."""
+        return pending_in_redis(
+            self.running if self._stopping.is_set() else [*self.fetched, *self.suspects, *self.prefetcher.held]
+        )
+
+    def acknowledge(self) -> None:
+        """Acknowledge finished deliveries, including the final status of jobs."""
+        if items := self.unacknowledged:
+            settled = [[item.settled for item in items]] if self._consumer.has_queues else []
+            self._transport.ack(self._consumer.name, [item.delivery for item in items], *settled)
+        self.unacknowledged = []
+
+
+def pending_in_redis(deliveries: Iterable[Delivery]) -> list[Delivery]:
+    """Return the deliveries pending in Redis, excluding those leased from PostgreSQL."""
+    return [delivery for delivery in deliveries if not isinstance(delivery, LeasedRetry)]

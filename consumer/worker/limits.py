@@ -1,0 +1,72 @@
+"""Pause a consumer that has too many dead letters or scheduled retries."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from consumer.processing.processor import Processor
+from consumer.worker.context import WorkerContext
+from outbox.scheduler import Timer
+from outbox.telemetry import Paused
+
+_log = logging.getLogger("consumer.worker")
+
+
+#: Interval for counting dead letters and retries.
+LIMITS_SECONDS = 5.0
+#: Interval for repeating log messages about a paused consumer.
+_REMIND_SECONDS = 60.0
+
+
+class FailureLimits:
+    """Checks CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_MAX_WAITING."""
+
+    def __init__(self, context: WorkerContext, processor: Processor) -> None:
+        self._consumer = context.consumer
+        self._settings = context.settings
+        self._observe = context.observe
+        self._processor = processor
+        self.timer = Timer()
+        self._logged_at = float("-inf")
+        self.too_many_dead = self.too_many_retries = False
+
+    def is_paused(self) -> bool:
+        """Return whether the dead letter limit pauses processing. Also check the retry limit, which pauses reading."""
+        settings = self._settings
+        if self.timer.is_due():
+            self.timer.reset(LIMITS_SECONDS)
+            limit = settings.dead_letter_limit
+            dead, waiting = self._processor.count_failures(
+                settings.dead_letter_window_seconds, limit, settings.max_waiting
+            )
+            before = self.too_many_dead, self.too_many_retries
+            self.too_many_dead, self.too_many_retries = 0 < limit <= dead, waiting >= settings.max_waiting
+            self._log_status(before)
+            self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
+        return self.too_many_dead
+
+    def _log_status(self, before: tuple[bool, bool]) -> None:
+        settings, name, now = self._settings, self._consumer.name, (self.too_many_dead, self.too_many_retries)
+        if now == before and (not any(now) or time.monotonic() < self._logged_at + _REMIND_SECONDS):
+            return
+        self._logged_at = time.monotonic()
+        if self.too_many_dead:
+            _log.error(
+                "consumer %s is paused: %d dead letters within %g s (CONSUMER_DEAD_LETTER_LIMIT). Inspect them with: "
+                "consumer dead list %s; it resumes when they are requeued, discarded or older than the window",
+                name,
+                settings.dead_letter_limit,
+                settings.dead_letter_window_seconds,
+                name,
+                extra={"action": "paused", "reason": "dead_letters"},
+            )
+        if self.too_many_retries:
+            _log.error(
+                "consumer %s reads nothing new: %d events wait for another try (CONSUMER_MAX_WAITING)",
+                name,
+                settings.max_waiting,
+                extra={"action": "paused", "reason": "waiting"},
+            )
+        if not any(now):
+            _log.warning("consumer %s goes on", name, extra={"action": "paused", "reason": None})

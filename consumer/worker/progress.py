@@ -1,0 +1,80 @@
+"""Report a worker's progress to its heartbeat, shared state, batch sizer and observer."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+from consumer.processing.outcomes import APPLIED, Item, Outcome
+from consumer.worker.batch_size import BatchSizer
+from consumer.worker.context import WorkerContext
+from outbox.telemetry import Applied, Durations, Outcomes
+from outbox.transport import Delivery
+
+_log = logging.getLogger("consumer.worker")
+
+
+#: Time after a handler's ``timeout_seconds`` before it counts as stalled.
+_INTERRUPTED_SECONDS = 5.0
+
+
+class ProgressReporter:
+    """Records handler calls, transactions and groups. Running deliveries are recorded only in `shared` state."""
+
+    def __init__(self, context: WorkerContext, sizer: BatchSizer, *, shared: bool) -> None:
+        self._consumer, self._state = context.consumer, context.state
+        self._observe, self._observed = context.observe, context.observed
+        self._sizer, self._shared = sizer, shared
+        self._has_applied = False  # since startup
+
+    def handler_running(self, items: Sequence[Item]) -> None:
+        """Record the start of a handler call, or its end if `items` is empty."""
+        if self._shared:
+            self._state.running([item.delivery for item in items])
+        self._sizer.calls(items)
+        if items and (event := items[0].event) and (handler := items[0].handler):
+            limit = handler.timeout_seconds
+            self._state.pulse.into(f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0)
+        else:
+            self._state.pulse.out()
+
+    def transaction_finished(self) -> None:
+        """Record progress after each transaction."""
+        self._state.pulse.step()
+        self._sizer.has_run()
+
+    def group_finished(
+        self, batch: Sequence[Delivery], items: Sequence[Item], counts: Counter[Outcome], seconds: float
+    ) -> None:
+        """Log and measure a group's outcomes."""
+        if counts[APPLIED] and not self._has_applied:  # log only the first success
+            self._has_applied = True
+            _log.info(
+                "consumer %s has applied the first events since its start: %d",
+                self._consumer.name,
+                counts[APPLIED],
+                extra={"action": "first_applied", "events": counts[APPLIED]},
+            )
+        self._observe(Outcomes(self._consumer.name, {str(k): n for k, n in counts.items()}, seconds))
+        if self._observed and counts[APPLIED]:
+            self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
+        _log.debug(
+            "a batch of %d in %.3f s: %s",
+            len(batch),
+            seconds,
+            ", ".join(f"{n} {outcome}" for outcome, n in counts.items()),
+            extra={"action": "batch"},
+        )
+
+
+def _ages(items: Iterable[Item]) -> Iterator[float]:
+    """Yield the seconds since each applied event was recorded or each job was due. Skips IDs other than UUIDv7."""
+    now = time.time()
+    for item in items:
+        if item.outcome is APPLIED and item.event:
+            number, due = item.event.id.int, item.event.run_at
+            if number >> 76 & 0xF == 7:
+                since = (number >> 80) / 1000
+                yield max(0.0, now - (max(since, due.timestamp()) if due else since))
