@@ -102,12 +102,11 @@ class ConsumerSettings(Settings):
             if getattr(self, name) > self.ledger_retention_days * 86_400:
                 raise SettingsError(
                     f"CONSUMER_{name.upper()} is {getattr(self, name):g}, longer than CONSUMER_LEDGER_RETENTION_DAYS "
-                    f"({self.ledger_retention_days}): the ledger would forget an event that still waits"
+                    f"({self.ledger_retention_days}): a parked event would outlive its ledger row"
                 )
-        letters = self.dead_letter_retention_days
-        if letters is not None and letters < self.ledger_retention_days:
+        days = self.dead_letter_retention_days
+        if days is not None and days < self.ledger_retention_days:
             raise SettingsError(
-                f"CONSUMER_DEAD_LETTER_RETENTION_DAYS is {letters}, CONSUMER_LEDGER_RETENTION_DAYS "
-                f"{self.ledger_retention_days}: dead letters must be kept for at least as long as the ledger remembers that "
-                "they were put aside"
+                f"CONSUMER_DEAD_LETTER_RETENTION_DAYS is {days}, CONSUMER_LEDGER_RETENTION_DAYS "
+                f"{self.ledger_retention_days}: dead letters must be retained at least as long as ledger rows"
             )

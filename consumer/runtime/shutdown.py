@@ -24,28 +24,28 @@ _log = logging.getLogger("consumer.drain")
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
 #: Time allowed for releasing deliveries after the deadline.
-_LAST_SECONDS = 5.0
+_RELEASE_SECONDS = 5.0
 
 
 @contextlib.contextmanager
 def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[], None]]:
     """Yield a signal-safe stop function. The process exits unless the block finishes within `seconds` of its call."""
-    asked: queue.SimpleQueue[None] = queue.SimpleQueue()
-    ended, expired = threading.Event(), threading.Event()
+    requests: queue.SimpleQueue[None] = queue.SimpleQueue()
+    finished, expired = threading.Event(), threading.Event()
 
     def stop() -> None:
         worker.stop()
-        asked.put(None)  # documented as reentrant
+        requests.put(None)  # documented as reentrant
 
     def watch() -> None:
-        asked.get()
+        requests.get()
         deadline = time.monotonic() + seconds
-        if ended.is_set():
+        if finished.is_set():
             return
         # Use a separate thread so that a hung server cannot delay the deadline.
-        early = threading.Thread(target=_handed_back, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
+        early = threading.Thread(target=_try_release, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
         early.start()
-        if ended.wait(max(0.0, deadline - time.monotonic())):
+        if finished.wait(max(0.0, deadline - time.monotonic())):
             return
         expired.set()
         _log.error(
@@ -55,29 +55,29 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
             EXIT_CODE,
             extra={"action": "drain_expired"},
         )
-        last = threading.Timer(_LAST_SECONDS, os._exit, [EXIT_CODE])
-        last.daemon = True
-        last.start()
-        _handed_back(worker.abandon)
+        exit_timer = threading.Timer(_RELEASE_SECONDS, os._exit, [EXIT_CODE])
+        exit_timer.daemon = True
+        exit_timer.start()
+        _try_release(worker.abandon)
         os._exit(EXIT_CODE)
 
-    watching = threading.Thread(target=watch, name="drain", daemon=True)
-    watching.start()
+    watchdog = threading.Thread(target=watch, name="drain", daemon=True)
+    watchdog.start()
     try:
         yield stop
     finally:
-        ended.set()
-        asked.put(None)
+        finished.set()
+        requests.put(None)
         if expired.is_set():
-            watching.join()  # that thread sets the exit code
+            watchdog.join()  # that thread sets the exit code
 
 
-def _handed_back(hand_back: Callable[[], None]) -> None:
+def _try_release(release: Callable[[], None]) -> None:
     try:
-        hand_back()
+        release()
     except Exception as error:  # the process must exit regardless
         _log.warning(
-            "could not hand back everything, others take it over later: %s: %s",
+            "could not release all deliveries; other workers will reclaim them later: %s: %s",
             type(error).__name__,
             error,
             extra={"action": "not_handed_back"},

@@ -13,19 +13,19 @@ from collections.abc import Callable, Sequence
 from consumer.handlers import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import CrashRecord, WorkerState, pulses
+from consumer.worker.shared_state import CrashRecord, WorkerState, heartbeats
 from outbox.telemetry import Observer
 
 
 class WorkerPool:
-    """Runs one worker per note, with the lifecycle methods of `Worker`.
+    """Runs one worker per state, with the lifecycle methods of `Worker`.
 
     Only the first worker recovers crash records and leases suspected poison messages from PostgreSQL, so that one's
     crash is not counted against another. Any worker can run those that it reclaims from Redis.
 
     Args:
-        notes: The state of each worker.
-        wills: Crash records of previous workers.
+        states: The state of each worker.
+        crashes: Crash records of previous workers.
 
     Attributes:
         pulses: Worker heartbeats, for `outbox.telemetry.health`.
@@ -38,24 +38,24 @@ class WorkerPool:
         self,
         consumer: Consumer,
         settings: ConsumerSettings,
-        notes: Sequence[WorkerState],
-        wills: Sequence[CrashRecord] = (),
+        states: Sequence[WorkerState],
+        crashes: Sequence[CrashRecord] = (),
         *,
         observer: Observer | None = None,
     ) -> None:
         self._settings = settings
-        self.pulses = pulses(notes)
+        self.pulses = heartbeats(states)
         name = f"{settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self._workers = [
             Worker(
                 consumer,
                 settings.model_copy(update={"process_name": f"{name}-{number}"}),
                 observer=observer,
-                note=note,
-                wills=() if number else wills,
+                note=state,
+                wills=() if number else crashes,
                 suspects=not number,
             )
-            for number, note in enumerate(notes)
+            for number, state in enumerate(states)
         ]
 
     def run(self) -> None:
@@ -67,7 +67,7 @@ class WorkerPool:
         if len(self._workers) == 1:
             self._workers[0].run()
             return
-        ended: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
+        results: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
         def work(worker: Worker) -> None:
             error: BaseException | None = None
@@ -75,14 +75,14 @@ class WorkerPool:
                 worker.run()
             except BaseException as caught:
                 error = caught
-            ended.put(error)
+            results.put(error)
 
         for number, worker in enumerate(self._workers):
             threading.Thread(target=work, args=(worker,), name=f"worker-{number}", daemon=True).start()
         failure, deadline = None, float("inf")
         for _ in self._workers:
             try:
-                error = ended.get(timeout=None if failure is None else max(0.0, deadline - time.monotonic()))
+                error = results.get(timeout=None if failure is None else max(0.0, deadline - time.monotonic()))
             except queue.Empty:
                 break
             if error and not failure:
@@ -98,13 +98,13 @@ class WorkerPool:
 
     def hand_back_unstarted(self) -> None:
         """See `Worker.hand_back_unstarted`."""
-        self._each(lambda worker: worker.hand_back_unstarted())
+        self._for_each(lambda worker: worker.hand_back_unstarted())
 
     def abandon(self) -> None:
         """See `Worker.abandon`."""
-        self._each(lambda worker: worker.abandon())
+        self._for_each(lambda worker: worker.abandon())
 
-    def _each(self, work: Callable[[Worker], None]) -> None:
+    def _for_each(self, work: Callable[[Worker], None]) -> None:
         """Call `work` for all workers concurrently, so that a hung or failed server call does not delay the rest.
 
         Raises:
@@ -112,13 +112,13 @@ class WorkerPool:
         """
         errors: list[Exception] = []
 
-        def one(worker: Worker) -> None:
+        def call(worker: Worker) -> None:
             try:
                 work(worker)
             except Exception as error:
                 errors.append(error)
 
-        threads = [threading.Thread(target=one, args=(worker,), daemon=True) for worker in self._workers]
+        threads = [threading.Thread(target=call, args=(worker,), daemon=True) for worker in self._workers]
         for thread in threads:
             thread.start()
         for thread in threads:

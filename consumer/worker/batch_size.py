@@ -20,10 +20,10 @@ _OVERRUN_SECONDS = 1.0
 #: Target total run time of jobs claimed together, estimated from a moving average.
 _PREFETCH_SECONDS = 0.1
 #: Weight of the latest group in that average.
-_LATE = 0.25
+_LATEST_WEIGHT = 0.25
 #: Divisor of the group size after a crash, so that another crash affects fewer deliveries. The size then grows by an
 #: eighth per group.
-_CAREFUL = 4
+_CRASH_DIVISOR = 4
 #: Payload sizes are unknown before a read, so the count starts small, grows at most fourfold per read, and is limited
 #: to about READ_BYTES across all streams.
 _FIRST_COUNT: Final = 16
@@ -34,55 +34,55 @@ class BatchSizer:
     """Chooses one worker's read and group sizes.
 
     Args:
-        most: Maximum deliveries per group and per read of a stream.
+        maximum: Maximum deliveries per group and per read of a stream.
         streams: Number of streams read together.
-        careful: The previous process crashed, and the cause may be redelivered.
+        after_crash: The previous process crashed, and the cause may be redelivered.
         jobs: The worker reads queues, where unread jobs remain available to other workers.
 
     Attributes:
         count: Deliveries to request per stream.
-        quick: Deliveries that fit in a group's target time.
+        timed_size: Deliveries that fit in a group's target time.
     """
 
-    def __init__(self, most: int, streams: int, *, careful: bool, jobs: bool) -> None:
-        self._most, self._streams, self._jobs = most, streams, jobs
-        self._trusted = max(1, most // (_CAREFUL if careful else 1))
-        self.count = 1 if jobs else min(_FIRST_COUNT, most)
-        self.quick = most
+    def __init__(self, maximum: int, streams: int, *, after_crash: bool, jobs: bool) -> None:
+        self._maximum, self._streams, self._jobs = maximum, streams, jobs
+        self._limit = max(1, maximum // (_CRASH_DIVISOR if after_crash else 1))
+        self.count = 1 if jobs else min(_FIRST_COUNT, maximum)
+        self.timed_size = maximum
         self._job_seconds = 0.0  # moving average; 0 if unknown
         self._began: float | None = None  # start of the group's first single-event handler
         self._has_run = False  # a transaction in this group has finished
-        self._patient = False  # ignore the time limit
+        self._ignore_overrun = False  # ignore the time limit
 
     @property
     def batch(self) -> int:
         """The number of deliveries in the next group."""
-        return min(self._trusted, self.quick)
+        return min(self._limit, self.timed_size)
 
-    def has_read(self, found: Sequence[Delivery]) -> None:
+    def record_read(self, found: Sequence[Delivery]) -> None:
         """Update the size of the next read."""
         if size := bytes_of(found):
             room = READ_BYTES * len(found) // size // self._streams
             # Read only a few groups ahead, leaving the rest to other workers.
-            self.count = max(1, min(room, 4 * self.count, self._trusted, 4 * self.quick))
+            self.count = max(1, min(room, 4 * self.count, self._limit, 4 * self.timed_size))
 
     def begin(self) -> None:
         """Start a group."""
         self._began, self._has_run = None, False
 
-    def calls(self, items: Sequence[Item]) -> None:
+    def handler_started(self, items: Sequence[Item]) -> None:
         """Start the timer at the group's first single-event handler call."""
         if self._began is None and items and items[0].is_single:
             self._began = time.monotonic()
 
-    def has_run(self) -> None:
+    def transaction_finished(self) -> None:
         """Record that a transaction has finished."""
         self._has_run = True
 
     @property
     def is_overrun(self) -> bool:
         """Whether to end the group early, so that acknowledgements and unstarted jobs are not delayed."""
-        if self._began is None or not self._has_run or self._patient:
+        if self._began is None or not self._has_run or self._ignore_overrun:
             return False
         return time.monotonic() >= self._began + _OVERRUN_SECONDS
 
@@ -91,14 +91,16 @@ class BatchSizer:
 
         Per-group overhead and batch handlers are excluded, because smaller groups would only incur them more often.
         """
-        ended = [item for item in items if item.outcome is not None]
-        self._patient = self.is_overrun and not ended  # otherwise a slow rollback could repeat forever
-        self._trusted = min(self._most, self._trusted + self._trusted // 8 + 1)
-        if ran := sum(item.is_single for item in ended):
-            self.quick = max(1, int(ran * _BATCH_SECONDS / max(handler_seconds, 1e-6)))
+        finished = [item for item in items if item.outcome is not None]
+        self._ignore_overrun = self.is_overrun and not finished  # otherwise a slow rollback could repeat forever
+        self._limit = min(self._maximum, self._limit + self._limit // 8 + 1)
+        if ran := sum(item.is_single for item in finished):
+            self.timed_size = max(1, int(ran * _BATCH_SECONDS / max(handler_seconds, 1e-6)))
         if self._jobs:
-            late = max(1e-6, handler_seconds / max(1, len(ended)))
-            self._job_seconds = late if not self._job_seconds else (1 - _LATE) * self._job_seconds + _LATE * late
+            latest = max(1e-6, handler_seconds / max(1, len(finished)))
+            self._job_seconds = (
+                latest if not self._job_seconds else (1 - _LATEST_WEIGHT) * self._job_seconds + _LATEST_WEIGHT * latest
+            )
             self.count = max(1, min(self.count, int(_PREFETCH_SECONDS / self._job_seconds)))
 
 

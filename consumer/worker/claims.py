@@ -20,7 +20,7 @@ _log = logging.getLogger("consumer.claims")
 #: Renewals per claim period.
 _RENEWALS = 3
 #: Retry delay after a Redis failure.
-_AGAIN_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
 
 
 class Claims:
@@ -42,46 +42,46 @@ class Claims:
         held: Callable[[], Sequence[Delivery]],
     ) -> None:
         self._transport, self._group, self._process_name, self._held = transport, group, process_name, held
-        self._every_seconds = claim_seconds / _RENEWALS
+        self._interval_seconds = claim_seconds / _RENEWALS
         self._thread: threading.Thread | None = None
-        self._starting = threading.Lock()
-        self._asking = threading.Lock()  # prevents renewing a delivery that was just released
-        self._ended = threading.Event()
+        self._thread_lock = threading.Lock()
+        self._request_lock = threading.Lock()  # prevents renewing a delivery that was just released
+        self._closed = threading.Event()
         self._lost: set[tuple[str, str]] = set()
 
     def keep(self) -> None:
         """Renew claims until no deliveries are held."""
-        with self._starting:
+        with self._thread_lock:
             if self._thread is None or not self._thread.is_alive():  # threads do not survive a fork
                 self._thread = threading.Thread(target=self._renew_all, name="renew-claims", daemon=True)
                 self._thread.start()
 
-    def hand_back(self, deliveries: Sequence[Delivery]) -> None:
+    def release(self, deliveries: Sequence[Delivery]) -> None:
         """Release deliveries immediately. `held` must no longer return them, unless `close` was called.
 
         Raises:
             TransportError: Redis failed; other workers reclaim them later.
         """
-        with self._asking:
+        with self._request_lock:
             self._transport.hand_back(self._group, self._process_name, deliveries)
 
     def close(self) -> None:
         """Stop renewing claims."""
-        self._ended.set()
+        self._closed.set()
 
     def _renew_all(self) -> None:
-        pause = self._every_seconds
-        while not self._ended.wait(pause):
-            with self._starting:
+        delay = self._interval_seconds
+        while not self._closed.wait(delay):
+            with self._thread_lock:
                 if not self._held():
                     self._thread = None
                     return
             try:
                 self._renew()
-                pause = self._every_seconds
+                delay = self._interval_seconds
             except Exception as error:
-                pause = min(self._every_seconds, _AGAIN_SECONDS)
-                if not self._ended.is_set():
+                delay = min(self._interval_seconds, _RETRY_SECONDS)
+                if not self._closed.is_set():
                     _log.log(
                         logging.DEBUG if isinstance(error, TransportError) else logging.ERROR,
                         "cannot renew claims now: %s",
@@ -91,19 +91,18 @@ class Claims:
                     )
 
     def _renew(self) -> None:
-        with self._asking:
-            if self._ended.is_set():
+        with self._request_lock:
+            if self._closed.is_set():
                 return
-            asked = self._held()
-            ours = {_name(d) for d in self._transport.renew(self._group, self._process_name, asked)}
+            requested = self._held()
+            renewed = {_name(d) for d in self._transport.renew(self._group, self._process_name, requested)}
         # Deliveries that are no longer held were acknowledged during the renewal.
-        lost = {_name(d) for d in asked} & {_name(d) for d in self._held()} - ours
+        lost = {_name(d) for d in requested} & {_name(d) for d in self._held()} - renewed
         new, self._lost = lost - self._lost, lost
         if new:
             _log.warning(
-                "lost claim: %d deliveries that this process holds are no longer its own: others took them over, since it did not "
-                "renew them in time (frozen, or cut off from Redis), or Redis lost them; the ledger sees to it that they are "
-                "applied once; the first is %s %s",
+                "lost claim: %d deliveries were reclaimed by other workers (this process was frozen or "
+                "disconnected) or lost by Redis; the ledger prevents duplicate effects; the first is %s %s",
                 len(new),
                 *min(new),
                 extra={"action": "claim_lost", "lost": len(new)},
@@ -115,7 +114,7 @@ def _name(delivery: Delivery) -> tuple[str, str]:
 
 
 @dataclass(slots=True)
-class Recovery:
+class PendingScanner:
     """Scans a group's pending deliveries, one page per stream at a time."""
 
     transport: Transport
@@ -149,8 +148,8 @@ class Recovery:
             missing += len(claim.missing)
             if claim.missing:
                 _log.error(
-                    "%d entries of stream %s were deleted while pending for %s, the first is %s: somebody trims or "
-                    "deletes entries that are not acknowledged",
+                    "%d entries of stream %s were deleted while pending for %s, the first is %s: stop the external "
+                    "client that trims or deletes unacknowledged entries",
                     len(claim.missing),
                     stream,
                     self.group,
@@ -158,3 +157,6 @@ class Recovery:
                     extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
                 )
         return found, missing, more
+
+
+Recovery = PendingScanner  # TRANSITION: use PendingScanner

@@ -30,11 +30,11 @@ _log = logging.getLogger("consumer.inheritance")
 #: An event with more unexplained deliveries than this is a suspected poison message.
 SUSPECT_AFTER = 2
 #: Maximum deliveries recovered per stream. The rest follow in the next pass, or when their claims expire.
-_MOST = 10_000
+_MAX_RECOVERED = 10_000
 #: Delays before repeating crash recovery: while rows are locked, and for the final pass.
-_HELD_SECONDS, _AGAIN_SECONDS = 0.05, 1.0
+_LOCKED_RETRY_SECONDS, _FINAL_PASS_SECONDS = 0.05, 1.0
 #: Outcomes that change the status of a waiting job.
-_ENDS = (Outcome.APPLIED, Outcome.IGNORED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED)
+_STATUS_OUTCOMES = (Outcome.APPLIED, Outcome.IGNORED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED)
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ def recover(
     _recover_leased(crash, processor, transport, recovered)
     for stream in streams:
         try:
-            left = transport.left(group, crash.name, stream, _MOST)
+            left = transport.left(group, crash.name, stream, _MAX_RECOVERED)
         except (GroupLost, StreamUnusable):
             continue
         if len(crash.deliveries) == 1:
@@ -84,10 +84,10 @@ def recover(
                 left.remove(delivery)
                 if item := _record_crash(processor, delivery, recovered):
                     transport.ack(group, [delivery], *([[item.settled]] if is_queue(stream) else []))
-        _take_over(crash, left, lambda those: transport.inherit(group, name, crash.name, those), recovered)
+        _take_over(crash, left, lambda batch: transport.inherit(group, name, crash.name, batch), recovered)
     if recovered.unaffected or recovered.suspects:
         _log.info(
-            "took over from %s: %d deliveries, and %d to be run alone",
+            "recovered from crashed worker %s: %d deliveries, and %d to run in isolation",
             crash.name,
             len(recovered.unaffected),
             len(recovered.suspects),
@@ -144,17 +144,17 @@ def _record_crash(processor: Processor, delivery: Delivery, recovered: Recovered
 
 def update_job_statuses(transport: Transport, items: Sequence[Item]) -> None:
     """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
-    ended: dict[str, dict[uuid.UUID, Settled]] = {}
+    by_queue: dict[str, dict[uuid.UUID, Settled]] = {}
     for item in items:
-        if is_queue(item.delivery.stream) and item.outcome in _ENDS:
+        if is_queue(item.delivery.stream) and item.outcome in _STATUS_OUTCOMES:
             with suppress(ValueError):  # an external client's entry, without a job ID
                 job = item.event.id if item.event else uuid.UUID(item.delivery.receipt)
-                ended.setdefault(item.delivery.stream, {})[job] = item.settled
-    for stream, some in ended.items():
+                by_queue.setdefault(item.delivery.stream, {})[job] = item.settled
+    for stream, statuses in by_queue.items():
         try:
-            transport.settle(stream, some)
+            transport.settle(stream, statuses)
         except TransportError as error:
-            _log.debug("not said in queue %s what has become of %d jobs: %s", stream, len(some), error)
+            _log.debug("queue %s: could not update the status of %d jobs: %s", stream, len(statuses), error)
 
 
 class CrashRecovery:
@@ -200,10 +200,10 @@ class CrashRecovery:
                 self._held.suspects += recovered.suspects
             held += recovered.held
             if recovered.recorded:
-                self._state.worked()
+                self._state.mark_progress()
         self._subscription.remove_workers([crash.name for crash in self._records])
-        self._timer.reset((_HELD_SECONDS if held else _AGAIN_SECONDS))
+        self._timer.reset(_LOCKED_RETRY_SECONDS if held else _FINAL_PASS_SECONDS)
         if not held:
-            self._state.settled(len(self._records))
+            self._state.mark_recovered(len(self._records))
             self._records = [] if self._first_pass_done else [CrashRecord(crash.name) for crash in self._records]
             self._first_pass_done = True

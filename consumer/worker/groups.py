@@ -12,9 +12,7 @@ from consumer.processing.outcomes import HELD, Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.crash_recovery import (
-    update_job_statuses,
-)
+from consumer.worker.crash_recovery import update_job_statuses
 from consumer.worker.fetcher import Fetcher
 from consumer.worker.held import HeldDeliveries, pending_in_redis
 from consumer.worker.progress import ProgressReporter

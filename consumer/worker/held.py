@@ -37,7 +37,7 @@ class HeldDeliveries:
 
     def release(self, deliveries: Sequence[Delivery]) -> None:
         try:
-            self.claims.hand_back(pending_in_redis(deliveries))
+            self.claims.release(pending_in_redis(deliveries))
         finally:
             if waiting := [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]:
                 self._processor.release(waiting)

@@ -63,10 +63,10 @@ class FailureLimits:
             )
         if self.too_many_retries:
             _log.error(
-                "consumer %s reads nothing new: %d events wait for another try (CONSUMER_MAX_WAITING)",
+                "consumer %s has paused reading: %d events are scheduled for retry (CONSUMER_MAX_WAITING)",
                 name,
                 settings.max_waiting,
                 extra={"action": "paused", "reason": "waiting"},
             )
         if not any(now):
-            _log.warning("consumer %s goes on", name, extra={"action": "paused", "reason": None})
+            _log.warning("consumer %s resumed", name, extra={"action": "paused", "reason": None})

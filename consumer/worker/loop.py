@@ -24,9 +24,7 @@ from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.crash_recovery import (
-    CrashRecovery,
-)
+from consumer.worker.crash_recovery import CrashRecovery
 from consumer.worker.fetcher import Fetcher
 from consumer.worker.groups import GroupRunner
 from consumer.worker.held import HeldDeliveries
@@ -35,12 +33,7 @@ from consumer.worker.maintenance import Maintenance
 from consumer.worker.progress import ProgressReporter
 from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.subscription import Subscription
-from outbox.errors import (
-    DatabaseUnavailable,
-    SettingsError,
-    TransportError,
-    TransportUnavailable,
-)
+from outbox.errors import DatabaseUnavailable, SettingsError, TransportError, TransportUnavailable
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Observer, guarded
@@ -105,7 +98,7 @@ class Worker:
             max_overflow=1,
         )
         self._state = note or WorkerState.private()
-        self.pulses = {"worker-0": self._state.pulse}
+        self.pulses = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self._stopping = Stop()
         self._closing, self._closed = threading.Lock(), False
@@ -122,7 +115,7 @@ class Worker:
         )
         self._subscription = subscription = Subscription(context)
         self._sizer = BatchSizer(
-            settings.batch_size, len(self._subscription.streams), careful=bool(wills), jobs=consumer.has_queues
+            settings.batch_size, len(self._subscription.streams), after_crash=bool(wills), jobs=consumer.has_queues
         )
         progress = ProgressReporter(context, self._sizer, shared=note is not None)
         # A worker that waits for a frozen process must not appear frozen itself.
@@ -154,7 +147,7 @@ class Worker:
                 statement mode or shares prepared statements between clients.
         """
         self._refuse_fork()
-        self._state.pulse.begin()
+        self._state.heartbeat.begin()
         try:
             while not self._stopping.is_set():
                 counts = retry_until_done(
@@ -169,18 +162,18 @@ class Worker:
                 if counts is None:
                     break
                 if counts:
-                    self._state.worked()
+                    self._state.mark_progress()
                 self._beat()
         finally:
             self.close()
 
     def _refuse_fork(self) -> None:
         if os.getpid() != self._process_id:
-            raise SettingsError("a Worker made before a fork cannot be used after it: make one in each process")
+            raise SettingsError("a Worker created before a fork cannot be used after it: create one in each process")
 
     def stop(self) -> None:
         """Make `run` finish the current transaction, release unstarted deliveries and return. Signal-safe."""
-        self._state.pulse.stops()
+        self._state.heartbeat.stops()
         self._stopping.set()
 
     def hand_back_unstarted(self) -> None:
@@ -220,7 +213,7 @@ class Worker:
             if not self._redis_unavailable:  # avoids another timeout during shutdown
                 self._leave_groups()
         except (TransportError, DatabaseUnavailable) as error:
-            _log.warning("could not hand back deliveries, others take them over later: %s", error)
+            _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
         with self._closing:  # wait for a concurrent hand_back_unstarted
             self._closed = True
         self._transport.close()
@@ -236,7 +229,7 @@ class Worker:
             self._subscription.remove_workers([self._name])
 
     def _failed(self, error: BaseException) -> None:
-        self._state.pulse.waits(reason(error))
+        self._state.heartbeat.waits(reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._subscription.usable = None
         self._fetcher.limits.timer.trigger()
@@ -244,10 +237,10 @@ class Worker:
     def _beat(self) -> None:
         """Update the heartbeat after an iteration, reporting any unreadable streams."""
         if self._subscription.unreadable:
-            self._state.pulse.step()
-            self._state.pulse.waits(f"cannot read {', '.join(self._subscription.unreadable)}")
+            self._state.heartbeat.step()
+            self._state.heartbeat.waits(f"cannot read {', '.join(self._subscription.unreadable)}")
         else:
-            self._state.pulse.beat()
+            self._state.heartbeat.beat()
 
     def run_once(self) -> Counter[Outcome]:
         """Process one group of deliveries and return the counts by outcome.
@@ -281,7 +274,7 @@ class Worker:
                 self._stopping.wait(min(self._settings.block_seconds, LIMITS_SECONDS))
                 return Counter()
             self._held.fetched = self._fetcher.fetch()
-            self._sizer.has_read(self._held.fetched)
+            self._sizer.record_read(self._held.fetched)
         if not self._held.fetched or self._stopping.is_set():
             return Counter()
         return self._groups.run()
@@ -294,7 +287,7 @@ class Worker:
         try:
             self._transport.reclaim_when_due()
         except TransportError as error:
-            _log.debug("not looked for jobs that others have left: %s", error)
+            _log.debug("could not reclaim abandoned jobs: %s", error)
             self._redis_unavailable = self._stopping.is_set() and isinstance(error, TransportUnavailable)
 
 

@@ -16,11 +16,7 @@ from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import DAY_SECONDS, Subscription
-from outbox.errors import (
-    DatabaseUnavailable,
-    SettingsError,
-    TransportError,
-)
+from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import schema as schemas
 from outbox.scheduler import Scheduler, Timer
 from outbox.text.formatting import one_line
@@ -54,7 +50,7 @@ class Maintenance:
         self._subscription = subscription
         self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
         self._pooling_checked = False
-        due_at = context.state.upkeep_due
+        due_at = context.state.maintenance_due
         self._scheduler = scheduler = Scheduler()
         self._partitions_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_partitions, Timer(due_at))
         scheduler.every(0, subscription.refresh)  # validates the settings before anything is purged
@@ -68,7 +64,7 @@ class Maintenance:
     def _maintain_partitions(self) -> None:
         self._with_connection(self._check_ledger)
         self._retention_timer.trigger()
-        self._state.upkeep_due = time.monotonic() + _PARTITION_SECONDS
+        self._state.maintenance_due = time.monotonic() + _PARTITION_SECONDS
 
     def _maintain_retention(self) -> float:
         more = self._apply_retention()
@@ -101,7 +97,7 @@ class Maintenance:
             self._ledger.partitions.create(raw, settings.ledger_partition_days, settings.ledger_partitions_ahead)
         except psycopg.errors.InsufficientPrivilege as error:
             _log.warning(
-                "cannot make partitions of the ledger, rows stay in the default one: %s",
+                "cannot create ledger partitions; rows go to the default partition: %s",
                 one_line(error),
                 extra={"action": "partitions_denied"},
             )
@@ -126,7 +122,7 @@ class Maintenance:
         Nothing is purged unless a stream reports the oldest event that its outbox can republish.
 
         Raises:
-            SettingsError: See `_check_retention`. Nothing is recorded or purged.
+            SettingsError: Ledger retention is too short. Nothing is recorded or purged.
         """
         lanes = {topic: self._subscription.oldest_lane(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in lanes.items()}
@@ -172,7 +168,7 @@ class Maintenance:
             if days is not None:
                 letters = self._ledger.cleanup.delete_dead_letters(raw, before, days, _PURGE_DEAD_LETTERS)
         except psycopg.errors.InsufficientPrivilege as error:
-            _log.debug("the ledger keeps what is old: %s", error)
+            _log.debug("cannot purge expired ledger rows: %s", error)
             return False
         if name or rows or letters:
             _log.info(

@@ -33,17 +33,17 @@ class ProgressReporter:
         """Record the start of a handler call, or its end if `items` is empty."""
         if self._shared:
             self._state.running([item.delivery for item in items])
-        self._sizer.calls(items)
+        self._sizer.handler_started(items)
         if items and (event := items[0].event) and (handler := items[0].handler):
             limit = handler.timeout_seconds
-            self._state.pulse.into(f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0)
+            self._state.heartbeat.into(f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0)
         else:
-            self._state.pulse.out()
+            self._state.heartbeat.out()
 
     def transaction_finished(self) -> None:
         """Record progress after each transaction."""
-        self._state.pulse.step()
-        self._sizer.has_run()
+        self._state.heartbeat.step()
+        self._sizer.transaction_finished()
 
     def group_finished(
         self, batch: Sequence[Delivery], items: Sequence[Item], counts: Counter[Outcome], seconds: float

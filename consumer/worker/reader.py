@@ -8,11 +8,7 @@ from consumer.worker.batch_size import READ_BYTES, BatchSizer, bytes_of
 from consumer.worker.context import WorkerContext
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.subscription import Subscription
-from outbox.errors import (
-    GroupLost,
-    StreamUnusable,
-    TransportError,
-)
+from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery
 from outbox.transport.base import decode_ahead
 
@@ -49,7 +45,10 @@ class DeliveryReader:
             return found
         except (GroupLost, StreamUnusable) as error:
             _log.warning(
-                "consumer %s makes its groups again: %s", self._consumer.name, error, extra={"action": "group_lost"}
+                "consumer %s is recreating its consumer groups: %s",
+                self._consumer.name,
+                error,
+                extra={"action": "group_lost"},
             )
             self._subscription.open()
             return []

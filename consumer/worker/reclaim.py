@@ -6,11 +6,9 @@ import time
 from dataclasses import replace
 
 from consumer.worker.batch_size import BatchSizer
-from consumer.worker.claims import Recovery
+from consumer.worker.claims import PendingScanner
 from consumer.worker.context import WorkerContext
-from consumer.worker.crash_recovery import (
-    SUSPECT_AFTER,
-)
+from consumer.worker.crash_recovery import SUSPECT_AFTER
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.subscription import Subscription
 from outbox.scheduler import Timer
@@ -36,7 +34,7 @@ class Reclaimer:
         self._subscription = subscription
         self._sizer = sizer
         self._held = held
-        self._scanner = Recovery(self._transport, self._consumer.name, self._name, self._settings.claim_seconds)
+        self._scanner = PendingScanner(self._transport, self._consumer.name, self._name, self._settings.claim_seconds)
         self.timer = Timer()
         self.suspects_timer = Timer()
         self._scan_seconds = 0.0

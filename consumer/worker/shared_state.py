@@ -18,12 +18,12 @@ from consumer.ledger import LeasedRetry
 from outbox.telemetry.health import PULSE_BYTES, Heartbeat
 from outbox.transport import Delivery
 
-#: Size of a note. Untouched pages use no memory.
+#: Size of one worker's state. Untouched pages use no memory.
 _BYTES: Final = 1 << 16
 #: Section offsets.
-_RUNNING, _NAME, _LEASE, _FLAGS, _PULSE = 0, 60_000, 62_000, 62_400, 62_464
-_UPKEEP, _WORKED, _FATAL, _SETTLED = _FLAGS, _FLAGS + 8, _FLAGS + 9, _FLAGS + 12
-_LONGEST: Final = _NAME - 8
+_RUNNING, _NAME, _LEASE, _FLAGS, _HEARTBEAT = 0, 60_000, 62_000, 62_400, 62_464
+_MAINTENANCE, _PROGRESS, _FATAL, _RECOVERED = _FLAGS, _FLAGS + 8, _FLAGS + 9, _FLAGS + 12
+_MAX_RUNNING_BYTES: Final = _NAME - 8
 _NOTHING, _DELIVERIES, _ROWS, _MANY = range(4)
 
 
@@ -52,16 +52,17 @@ class WorkerState:
     """One worker's current state.
 
     Attributes:
-        pulse: Its heartbeat, for `outbox.telemetry.health`.
+        heartbeat: Its heartbeat, for `outbox.telemetry.health`.
     """
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
-        self.pulse = Heartbeat(memory[_PULSE : _PULSE + PULSE_BYTES])
+        self.heartbeat = Heartbeat(memory[_HEARTBEAT : _HEARTBEAT + PULSE_BYTES])
+        self.pulse = self.heartbeat  # TRANSITION: use heartbeat
 
     @classmethod
     def private(cls) -> WorkerState:
-        """Create a note in unshared memory."""
+        """Create a state in unshared memory."""
         return cls(memoryview(bytearray(_BYTES)))
 
     # --- the worker writes ---
@@ -81,44 +82,44 @@ class WorkerState:
             kind = _ROWS if isinstance(deliveries[0], LeasedRetry) else _DELIVERIES
             lines = (str(d.id) if isinstance(d, LeasedRetry) else f"{d.receipt} {d.stream}" for d in deliveries)
             text = "\n".join(lines).encode()
-            self._write(_RUNNING, kind, text) if len(text) <= _LONGEST else self._write(_RUNNING, _MANY, b"")
+            self._write(_RUNNING, kind, text) if len(text) <= _MAX_RUNNING_BYTES else self._write(_RUNNING, _MANY, b"")
 
-    def worked(self) -> None:
+    def mark_progress(self) -> None:
         """Record that the worker has made progress."""
-        self._memory[_WORKED] = 1
+        self._memory[_PROGRESS] = 1
 
-    def settled(self, wills: int) -> None:
+    def mark_recovered(self, count: int) -> None:
         """Record the number of crash records recovered. The value never decreases."""
-        struct.pack_into("I", self._memory, _SETTLED, max(wills, self.number_settled))
+        struct.pack_into("I", self._memory, _RECOVERED, max(count, self.recovered_count))
 
     def failed(self) -> None:
         """Record a fatal error that would also stop a replacement."""
         self._memory[_FATAL] = 1
 
     @property
-    def upkeep_due(self) -> float:
+    def maintenance_due(self) -> float:
         """The `time.monotonic` time of the next per-minute maintenance. It survives worker restarts."""
-        return float(struct.unpack_from("d", self._memory, _UPKEEP)[0])
+        return float(struct.unpack_from("d", self._memory, _MAINTENANCE)[0])
 
-    @upkeep_due.setter
-    def upkeep_due(self, due: float) -> None:
-        struct.pack_into("d", self._memory, _UPKEEP, due)
+    @maintenance_due.setter
+    def maintenance_due(self, due: float) -> None:
+        struct.pack_into("d", self._memory, _MAINTENANCE, due)
 
     # --- others read ---
 
     @property
-    def has_worked(self) -> bool:
-        return bool(self._memory[_WORKED])
+    def has_progressed(self) -> bool:
+        return bool(self._memory[_PROGRESS])
 
     @property
-    def number_settled(self) -> int:
-        return int(struct.unpack_from("I", self._memory, _SETTLED)[0])
+    def recovered_count(self) -> int:
+        return int(struct.unpack_from("I", self._memory, _RECOVERED)[0])
 
     @property
     def has_failed(self) -> bool:
         return bool(self._memory[_FATAL])
 
-    def will(self) -> CrashRecord | None:
+    def crash_record(self) -> CrashRecord | None:
         """Return the dead worker's crash record, or None if it never started."""
         _, name = self._read(_NAME)
         if not name:
@@ -137,40 +138,44 @@ class WorkerState:
         )
 
     def clear(self) -> None:
-        """Reset the note for the next worker, preserving the time of the last progress."""
-        self.pulse.begin()
-        for part in (_RUNNING, _NAME, _LEASE, _WORKED, _FATAL):
-            self._memory[part] = _NOTHING
-        struct.pack_into("I", self._memory, _SETTLED, 0)
+        """Reset the state for the next worker, preserving the time of the last progress."""
+        self.heartbeat.begin()
+        for section in (_RUNNING, _NAME, _LEASE, _PROGRESS, _FATAL):
+            self._memory[section] = _NOTHING
+        struct.pack_into("I", self._memory, _RECOVERED, 0)
 
-    def _write(self, part: int, kind: int, text: bytes) -> None:
+    def _write(self, section: int, kind: int, text: bytes) -> None:
         memory = self._memory
-        memory[part] = _NOTHING
-        memory[part + 8 : part + 8 + len(text)] = text
-        struct.pack_into("I", memory, part + 4, len(text))
-        memory[part] = kind
+        memory[section] = _NOTHING
+        memory[section + 8 : section + 8 + len(text)] = text
+        struct.pack_into("I", memory, section + 4, len(text))
+        memory[section] = kind
 
-    def _read(self, part: int) -> tuple[int, bytes]:
-        kind = self._memory[part]
+    def _read(self, section: int) -> tuple[int, bytes]:
+        kind = self._memory[section]
         if kind == _NOTHING:
             return _NOTHING, b""
-        (length,) = struct.unpack_from("I", self._memory, part + 4)
-        return kind, bytes(self._memory[part + 8 : part + 8 + length])
+        (length,) = struct.unpack_from("I", self._memory, section + 4)
+        return kind, bytes(self._memory[section + 8 : section + 8 + length])
 
 
-def notes(number: int) -> list[WorkerState]:
-    """Create notes in memory shared with processes forked later."""
+def allocate_states(number: int) -> list[WorkerState]:
+    """Create worker states in memory shared with processes forked later."""
     memory = memoryview(mmap.mmap(-1, number * _BYTES))
     return [WorkerState(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
 
 
-def wills(some: Sequence[WorkerState]) -> list[CrashRecord]:
+def crash_records(states: Sequence[WorkerState]) -> list[CrashRecord]:
     """Return the crash records of a dead process's workers."""
-    left = [will for note in some if (will := note.will())]
-    explained = any(will.deliveries or will.rows or will.many for will in left)
-    return [replace(will, explained=explained) for will in left]
+    records = [record for state in states if (record := state.crash_record())]
+    explained = any(record.deliveries or record.rows or record.many for record in records)
+    return [replace(record, explained=explained) for record in records]
 
 
-def pulses(some: Sequence[WorkerState]) -> dict[str, Heartbeat]:
+def heartbeats(states: Sequence[WorkerState]) -> dict[str, Heartbeat]:
     """Return worker heartbeats by the names that `outbox.telemetry.health` reports."""
-    return {f"worker-{number}": note.pulse for number, note in enumerate(some)}
+    return {f"worker-{number}": state.heartbeat for number, state in enumerate(states)}
+
+
+notes = allocate_states  # TRANSITION: use allocate_states
+wills = crash_records  # TRANSITION: use crash_records

@@ -8,12 +8,7 @@ import time
 from collections.abc import Sequence
 
 from consumer.worker.context import WorkerContext
-from outbox.errors import (
-    GroupLost,
-    SettingsError,
-    StreamUnusable,
-    TransportError,
-)
+from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.transport.base import StreamInfo, side_stream, streams_of
 
@@ -115,9 +110,9 @@ class Subscription:
             try:
                 self._transport.forget_consumers(self._consumer.name, stream, _ABANDONED_SECONDS, names)
             except (GroupLost, StreamUnusable) as error:
-                _log.debug("names stay in the group of stream %s: %s", stream, error)
+                _log.debug("could not remove worker names from the group of stream %s: %s", stream, error)
             except TransportError as error:
-                _log.debug("names stay in the groups: %s", error)
+                _log.debug("could not remove worker names from the groups: %s", error)
                 return
 
     def oldest_lane(self, topic: str) -> StreamInfo:

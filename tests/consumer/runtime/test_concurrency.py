@@ -72,7 +72,7 @@ def fresh_are_handled_within(site: ConsumerHarness, seconds: float, while_: Call
     ids=["processes", "and threads", "jobs"],
     indirect=["site"],
 )
-def test_o_62_what_ends_its_process_is_started_five_times(site: ConsumerHarness, options: tuple[str, ...]) -> None:
+def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     """Claims last for ten minutes, so whatever is done again is handed on by those who know."""
     good = send(site, *["credited"] * 40)
     bad = send(site, *DEADLY)
@@ -131,7 +131,7 @@ def test_o_62_with_a_supervisor_of_its_own(site: ConsumerHarness) -> None:
     assert set(good) <= set(applied)
 
 
-def test_one_of_a_batch_handler_that_ends_the_process_is_found(site: ConsumerHarness) -> None:
+def test_poison_message_in_a_batch_is_identified(site: ConsumerHarness) -> None:
     good = send(site, *["counted"] * 30, data="null")
     (bad,) = send(site, "counted", data='"deadly"')
     good += send(site, *["counted"] * 30, data="null")
@@ -143,7 +143,7 @@ def test_one_of_a_batch_handler_that_ends_the_process_is_found(site: ConsumerHar
 
 
 @pytest.mark.long
-def test_whoever_is_killed_from_outside_takes_nobody_along(site: ConsumerHarness) -> None:
+def test_external_kill_does_not_affect_other_processes(site: ConsumerHarness) -> None:
     """Children are killed -9 at random while they work: what they were at runs again, and nothing is put aside."""
     parent = wide(site, "--processes", "2")
     good = send(site, *["credited"] * 3000)
@@ -163,7 +163,7 @@ def test_whoever_is_killed_from_outside_takes_nobody_along(site: ConsumerHarness
 # --- parent and children -----------------------------------------------------------------------------------------------------
 
 
-def test_sigterm_ends_them_all(site: ConsumerHarness) -> None:
+def test_sigterm_stops_all_processes(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "3")
     pids = working(site, 3)
     assert set(children(parent)) >= pids
@@ -176,7 +176,7 @@ def test_sigterm_ends_them_all(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_each_signal_is_heard_whenever_it_comes(site: ConsumerHarness) -> None:
+def test_signals_are_never_lost(site: ConsumerHarness) -> None:
     """While the parent forks, while a child has no ways with signals yet, and later."""
     for number in range(5):
         parent = wide(site, "--processes", "3")
@@ -189,7 +189,7 @@ def test_each_signal_is_heard_whenever_it_comes(site: ConsumerHarness) -> None:
             parent.kill()
 
 
-def test_a_handler_that_does_not_end_is_the_worst(site: ConsumerHarness) -> None:
+def test_hung_handler_determines_the_exit_code(site: ConsumerHarness) -> None:
     parent = wide(site, "--processes", "2", CONSUMER_DRAIN_SECONDS="0.3")
     working(site, 2)
     (event,) = send(site, "hang")
@@ -221,22 +221,22 @@ def test_children_end_when_their_parent_is_killed(site: ConsumerHarness) -> None
 
 
 @pytest.mark.parametrize("options", [("--processes", "3"), ("--threads", "3")], ids=lambda options: options[0][2:])
-def test_what_none_can_work_with_ends_them_all(site: ConsumerHarness, options: tuple[str, ...]) -> None:
+def test_fatal_error_stops_all_processes(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     send(site, "credited")
     site.redis.hset("{accounts:0}:relay", "lanes", "4")
     started = wide(site, *options)
     assert started.wait(30) == 1
     assert "error: OUTBOX_LANES" in site.output()
-    assert "takes its place" not in site.output()
+    assert "restarting" not in site.output()
 
 
-def test_a_module_that_does_not_load_is_said_once(site: ConsumerHarness) -> None:
+def test_import_error_is_reported_once(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text("import nothing_of_the_kind")
     assert wide(site, "--processes", "3").wait(30) == 1
     assert site.output().count("error:") == 1
 
 
-def test_strict_starts_nobody_where_there_is_danger(site: ConsumerHarness) -> None:
+def test_strict_mode_starts_no_workers_if_preflight_fails(site: ConsumerHarness) -> None:
     site.redis.config_set("maxmemory-policy", "allkeys-lru")
     site.redis.config_set("maxmemory", "100mb")
     send(site, "credited")
@@ -245,15 +245,15 @@ def test_strict_starts_nobody_where_there_is_danger(site: ConsumerHarness) -> No
     assert site.pending() <= 0
 
 
-def test_a_process_that_never_gets_on_is_not_replaced_without_pause(site: ConsumerHarness) -> None:
+def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text(
         HANDLERS + "\nwallet.handler = lambda kind: os._exit(9)\n"  # as soon as anything is delivered
     )
     send(site, "credited")
     parent = wide(site, "--processes", "2")
     begun = time.monotonic()
-    eventually(lambda: "takes its place in 0.4 s" in site.output(), 60)
-    number = site.output().count("takes its place")
+    eventually(lambda: "restarting in 0.4 s" in site.output(), 60)
+    number = site.output().count("restarting")
     assert number <= 20 + 10 * (time.monotonic() - begun)
     parent.terminate()
     parent.wait(30)
@@ -261,7 +261,7 @@ def test_a_process_that_never_gets_on_is_not_replaced_without_pause(site: Consum
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [("--processes", "2"), ("--threads", "2")], ids=lambda options: options[0][2:])
-def test_o_84_health_is_the_slowest_ones(site: ConsumerHarness, options: tuple[str, ...]) -> None:
+def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     port = free_port()
     wide(site, *options, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="3")
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))

@@ -14,7 +14,7 @@ from outbox.telemetry import Claimed, Durations, Measurement, Outcomes
 from tests.support.waiting import eventually
 
 
-def test_what_children_measure_arrives_at_one_observer() -> None:
+def test_measurements_of_children_reach_one_observer() -> None:
     forwarder, seen = Forwarder(), list[Measurement]()
     children = []
     for number in range(3):
@@ -30,7 +30,7 @@ def test_what_children_measure_arrives_at_one_observer() -> None:
     assert [seen.count(Outcomes("wallet", {"applied": n}, 0.5)) for n in range(3)] == [10, 10, 10]
 
 
-def test_nobody_waits_for_one_who_does_not_read() -> None:
+def test_send_does_not_block_on_a_slow_reader() -> None:
     forwarder, seen = Forwarder(), list[Measurement]()
     for number in range(20_000):  # more than any buffer has room for
         forwarder.send(Claimed("wallet", number, 0))
@@ -49,7 +49,7 @@ def test_nobody_waits_for_one_who_does_not_read() -> None:
 
 
 @pytest.mark.parametrize("kind", get_args(Measurement), ids=lambda kind: kind.__name__)
-def test_every_kind_can_cross(kind: Any) -> None:
+def test_every_measurement_type_is_forwarded(kind: Any) -> None:
     values = {
         "int": 3, "str": "a", "float": 0.5, "bool": True, "dict[str, int]": {"applied": 2}, "Durations": Durations.of([0.1, 9.0]),
     }  # fmt: skip

@@ -103,7 +103,7 @@ def places(
 
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "width", "way", "where"), MODES, ids=["-".join(mode) for mode in MODES])
-def test_o_40_what_a_killed_one_had_is_taken_over(
+def test_o_40_deliveries_of_a_killed_process_are_reclaimed(
     places: Callable[..., ConsumerHarness], kind: str, width: str, way: str, where: str
 ) -> None:
     site = places(where, QueueHarness if way == "jobs" else ConsumerHarness)

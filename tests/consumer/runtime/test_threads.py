@@ -11,7 +11,7 @@ from consumer.runtime.threads import WorkerPool
 
 
 @pytest.mark.parametrize("method", ["hand_back_unstarted", "abandon"])
-def test_a_worker_that_fails_or_hangs_keeps_no_other_from_handing_back(method: str) -> None:
+def test_failed_or_hung_worker_does_not_block_release_by_others(method: str) -> None:
     others_are_done = threading.Event()
 
     class Stub:

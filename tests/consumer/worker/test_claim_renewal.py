@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from consumer.worker.claims import Claims, Recovery
+from consumer.worker.claims import Claims, PendingScanner
 from outbox.errors import TransportUnavailable
 from outbox.transport import Claim, Delivery, MemoryTransport
 from tests.support.waiting import eventually
@@ -61,7 +61,7 @@ def threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "renew-claims"]
 
 
-def test_the_thread_is_there_only_while_something_is_held(process: Process) -> None:
+def test_renewal_thread_runs_only_while_deliveries_are_held(process: Process) -> None:
     assert threads() == []
     for _ in range(3):
         process.claims.keep()
@@ -78,7 +78,7 @@ def test_the_thread_is_there_only_while_something_is_held(process: Process) -> N
     eventually(lambda: threads() == [])
 
 
-def test_it_goes_on_after_an_outage(process: Process, caplog: pytest.LogCaptureFixture) -> None:
+def test_renewal_resumes_after_an_outage(process: Process, caplog: pytest.LogCaptureFixture) -> None:
     process.claims.keep()
     process.transport.failure = TransportUnavailable("away", "ConnectionError")
     assert process.renewed()
@@ -91,9 +91,7 @@ def test_it_goes_on_after_an_outage(process: Process, caplog: pytest.LogCaptureF
     assert "lost claim" not in caplog.text
 
 
-def test_what_others_took_over_is_said_once_and_left_to_them(
-    process: Process, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_lost_claims_are_logged_once_and_not_retaken(process: Process, caplog: pytest.LogCaptureFixture) -> None:
     def told() -> list[int]:
         return [record.__dict__["lost"] for record in caplog.records if record.__dict__.get("action") == "claim_lost"]
 
@@ -114,17 +112,17 @@ def test_what_others_took_over_is_said_once_and_left_to_them(
     eventually(lambda: told() == [1, 1, 1])
 
 
-def test_what_is_handed_back_is_not_renewed(process: Process) -> None:
+def test_released_deliveries_are_not_renewed(process: Process) -> None:
     process.claims.keep()
     assert process.renewed()
     back, process.held = process.held, process.held[:1]
-    process.claims.hand_back(back[1:])
+    process.claims.release(back[1:])
     assert process.renewed()
     assert process.transport.claim(GROUP, "other", "a", 3600, 10).deliveries != []
     assert process.transport.renew(GROUP, NAME, back) == back[:1]
 
 
-def test_a_child_of_a_fork_has_no_such_thread(process: Process) -> None:
+def test_forked_child_has_no_renewal_thread(process: Process) -> None:
     process.claims.keep()
     assert process.renewed()
     child = os.fork()
@@ -134,13 +132,13 @@ def test_a_child_of_a_fork_has_no_such_thread(process: Process) -> None:
     assert process.renewed()
 
 
-def test_after_the_end_nothing_is_renewed(process: Process) -> None:
+def test_close_stops_renewal(process: Process) -> None:
     process.claims.close()
     process.claims._renew()
     assert process.transport.asked == 0
 
 
-def test_a_long_list_is_gone_through_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_pending_list_is_scanned_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each stream from where its last page ended."""
     transport, asked = MemoryTransport(), []
     cursors = iter(["5-0", None, None, None])
@@ -152,6 +150,6 @@ def test_a_long_list_is_gone_through_in_pages(monkeypatch: pytest.MonkeyPatch) -
         return Claim([], [], next(cursors))
 
     monkeypatch.setattr(transport, "claim", claim)
-    recovery = Recovery(transport, GROUP, NAME, 60)
+    recovery = PendingScanner(transport, GROUP, NAME, 60)
     assert [recovery.claim(["a", "b"], 10)[2] for _ in range(2)] == [True, False], "whether there may be more"
     assert asked == [("a", None), ("b", None), ("a", "5-0"), ("b", None)]

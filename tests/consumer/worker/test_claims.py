@@ -108,7 +108,7 @@ def test_o_12_o_85_a_handler_that_takes_longer_than_a_claim_keeps_it(
 
 @pytest.mark.long
 @both
-def test_o_15_o_16_others_that_start_leave_alone_what_is_in_work(site: ConsumerHarness) -> None:
+def test_o_15_o_16_new_workers_do_not_reclaim_running_deliveries(site: ConsumerHarness) -> None:
     """One has three in work; others start beside it, and again. Later one is killed, and nobody starts then."""
     gate = site.folder / "gate"
     claim = {"CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS), "GATE": str(gate)}
@@ -152,7 +152,7 @@ def test_o_15_o_16_others_that_start_leave_alone_what_is_in_work(site: ConsumerH
     in_time(2 * CLAIM_SECONDS, taken_over)
 
 
-def test_what_was_pending_under_a_name_that_is_used_again_is_taken_over_in_time(site: ConsumerHarness) -> None:
+def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness) -> None:
     """Not before its time: another living process may wrongly have the same name."""
     settings = {"CONSUMER_PROCESS_NAME": "fixed", "CONSUMER_CLAIM_SECONDS": "1.5"}
     site.add(2)
@@ -166,7 +166,7 @@ def test_what_was_pending_under_a_name_that_is_used_again_is_taken_over_in_time(
 
 
 @pytest.mark.long
-def test_o_39_what_the_only_consumer_of_a_topic_left_is_seen_and_done(site: ConsumerHarness) -> None:
+def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_processed(site: ConsumerHarness) -> None:
     """Consumers of other topics cannot do it; the next one that can does, whenever it comes. Meanwhile `outbox status` says so."""
     site.run("outbox", "relay")
     (site.folder / "other.py").write_text(
@@ -336,7 +336,7 @@ def credit(event, connection):
 
 
 @pytest.mark.long
-def test_o_83_what_fails_is_tried_again_by_the_databases_clock(site: ConsumerHarness) -> None:
+def test_o_83_retries_follow_the_database_clock(site: ConsumerHarness) -> None:
     """Neither at once nor in ten minutes, although its process thinks that it is as late, or as early, as that."""
     site.hand_out(FAILS_ONCE)
     site.tracebacks = 6
@@ -356,7 +356,7 @@ def test_o_83_what_fails_is_tried_again_by_the_databases_clock(site: ConsumerHar
 
 
 @pytest.mark.long
-def test_o_84_progress_is_never_longer_ago_than_a_read_may_take(site: ConsumerHarness) -> None:
+def test_o_84_heartbeat_age_is_bounded_by_the_read_timeout(site: ConsumerHarness) -> None:
     """While what comes goes to others, too."""
     ports = [free_port() for _ in range(2)]
     for port in ports:
@@ -377,7 +377,7 @@ def test_o_84_progress_is_never_longer_ago_than_a_read_may_take(site: ConsumerHa
 
 
 @both
-def test_o_86_what_has_not_started_goes_back(site: ConsumerHarness) -> None:
+def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
     """Of jobs a worker has several at hand only when those before were done fast. Others have the rest within 5 s, not 60."""
     numbers = count(1)
 
@@ -430,7 +430,7 @@ def several_at_hand(site: ConsumerHarness, name: str, gate: Path, number: int = 
 
 
 @pytest.mark.long
-def test_o_86_as_the_case_has_it(site: ConsumerHarness) -> None:
+def test_o_86_shutdown_with_the_acceptance_case_parameters(site: ConsumerHarness) -> None:
     """The machine may be busy just then: what cannot be done in time is not done at any of the tries."""
     pace = {"CONSUMER_CLAIM_SECONDS": "60", "CONSUMER_BATCH_SIZE": "50", "CONSUMER_CHECK_SECONDS": "1"}
     gate = site.folder / "gate"  # of the second one, so that it is known what the first one has done
@@ -461,7 +461,7 @@ def test_o_86_as_the_case_has_it(site: ConsumerHarness) -> None:
 
 @pytest.mark.long
 @both
-def test_o_86_what_is_handed_back_counts_as_not_delivered(site: ConsumerHarness) -> None:
+def test_o_86_released_deliveries_are_not_counted(site: ConsumerHarness) -> None:
     """However often that is, also of what had started."""
     site.add(16)
     gate = site.folder / "gate"
@@ -476,7 +476,7 @@ def test_o_86_what_is_handed_back_counts_as_not_delivered(site: ConsumerHarness)
     site.settled(16)
 
 
-def test_o_86_what_is_not_in_work_goes_back_at_once(database_url: str) -> None:
+def test_o_86_deliveries_outside_the_running_group_are_released_immediately(database_url: str) -> None:
     """While a handler is at work, and the drain time has not passed."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
     consumer = Consumer("ledger", topics=["a", "b"])
@@ -505,7 +505,7 @@ def test_o_86_what_is_not_in_work_goes_back_at_once(database_url: str) -> None:
 
 
 @both
-def test_o_87_what_runs_is_finished_and_acknowledged(site: ConsumerHarness) -> None:
+def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: ConsumerHarness) -> None:
     site.add(1)
     gate = site.folder / "gate"
     process = site.consumer(GATE=str(gate))
@@ -523,7 +523,7 @@ def test_o_87_what_runs_is_finished_and_acknowledged(site: ConsumerHarness) -> N
     [("stream", "in Python"), ("stream", "in PostgreSQL"), pytest.param("queue", "in Python", marks=pytest.mark.long)],
     indirect=["site"],
 )
-def test_o_87_what_does_not_end_in_time_is_rolled_back_and_handed_back(site: ConsumerHarness, where: str) -> None:
+def test_o_87_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHarness, where: str) -> None:
     """A statement under way is ended, too: its locks would stop others for as long as it takes."""
     site.add(2)
     gate = site.folder / "gate"
@@ -551,7 +551,7 @@ def sleeping(site: ConsumerHarness) -> bool:
         return connection.execute(query).fetchone() is not None
 
 
-def test_o_87_what_waited_for_another_try_waits_on(database_url: str) -> None:
+def test_o_87_shutdown_preserves_scheduled_retries(database_url: str) -> None:
     """As if it had not been tried, although its row was locked by the transaction at work."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
     consumer = Consumer("ledger", topics=["a"], retry=Retry(first_seconds=0.01))
@@ -584,7 +584,7 @@ def test_o_87_what_waited_for_another_try_waits_on(database_url: str) -> None:
 
 
 @pytest.mark.parametrize(("site", "check"), [("stream", "1"), ("stream", "60"), ("queue", "60")], indirect=["site"])
-def test_o_88_sigterm_ends_an_idle_consumer_at_once(site: ConsumerHarness, check: str) -> None:
+def test_o_88_sigterm_stops_an_idle_consumer(site: ConsumerHarness, check: str) -> None:
     numbers = count(1)
 
     def idle() -> subprocess.Popen[bytes]:
@@ -599,7 +599,7 @@ def test_o_88_sigterm_ends_an_idle_consumer_at_once(site: ConsumerHarness, check
 
 @pytest.mark.long
 @both
-def test_o_88_sigterm_as_something_arrives(site: ConsumerHarness) -> None:
+def test_o_88_sigterm_during_a_delivery(site: ConsumerHarness) -> None:
     """Just before or just after. Whoever comes next has it; nobody waits until a claim ends."""
     tries, chance = round(fault_seconds(5, 200)), random.Random(88)
     for number in range(1, tries + 1):
@@ -619,7 +619,7 @@ def test_o_88_sigterm_as_something_arrives(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_88_asked_to_stop_as_an_event_arrives(site: ConsumerHarness) -> None:
+def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
     """Whoever comes next has it; nobody waits until a claim ends."""
     consumer = Consumer("ledger", topics=[TOPIC])
 
@@ -646,7 +646,7 @@ def test_o_88_asked_to_stop_as_an_event_arrives(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
-def test_o_88_a_second_signal_ends_it_at_once(site: ConsumerHarness) -> None:
+def test_o_88_second_signal_exits_immediately(site: ConsumerHarness) -> None:
     """Nothing unfinished is acknowledged."""
     site.add(1)
     gate = site.folder / "gate"

@@ -49,7 +49,7 @@ class Desk:
         settle(will, self.processor, self.transport, "ledger", "heir", [TOPIC], estate)
         return estate
 
-    def will(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
+    def crash_record(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
         return CrashRecord(
             "dead", deliveries=frozenset((d.stream, d.receipt) for d in deliveries), explained=True, **others
         )
@@ -69,54 +69,52 @@ def desk(database_url: str) -> Iterator[Desk]:
     found.engine.dispose()
 
 
-def test_one_is_counted_and_the_others_go_on_as_before(desk: Desk) -> None:
-    estate = desk.settle(desk.will(desk.deliveries[1]))
+def test_crash_counts_only_against_the_running_delivery(desk: Desk) -> None:
+    estate = desk.settle(desk.crash_record(desk.deliveries[1]))
     assert (estate.innocent, estate.suspects, estate.told) == ([desk.deliveries[0], desk.deliveries[2]], [], 1)
     assert desk.rows() == [("failed", 1, 1)]
     assert desk.pending() == 2
-    assert desk.settle(desk.will(desk.deliveries[1])) == RecoveredDeliveries(), "said twice, it is said once"
+    assert desk.settle(desk.crash_record(desk.deliveries[1])) == RecoveredDeliveries(), "said twice, it is said once"
     assert desk.rows() == [("failed", 1, 1)]
 
 
-def test_what_was_committed_before_the_end_is_acknowledged_and_nothing_else(desk: Desk) -> None:
+def test_delivery_committed_before_a_crash_is_only_acknowledged(desk: Desk) -> None:
     first = desk.deliveries[0]
     assert desk.processor.process([first]) == [Outcome.APPLIED]
-    estate = desk.settle(desk.will(first))
+    estate = desk.settle(desk.crash_record(first))
     assert (desk.rows(), desk.pending(), estate.innocent) == ([], 2, desk.deliveries[1:])
 
 
-def test_what_others_have_taken_over_is_theirs(desk: Desk) -> None:
+def test_recovery_skips_deliveries_reclaimed_by_other_workers(desk: Desk) -> None:
     (taken,) = desk.transport.claim("ledger", "quick", TOPIC, 0, 1).deliveries
-    estate = desk.settle(desk.will(taken))
+    estate = desk.settle(desk.crash_record(taken))
     assert (estate.told, desk.rows(), estate.innocent) == (0, [], desk.deliveries[1:])
     assert desk.transport.left("ledger", "quick", TOPIC, 9) == [taken]
 
 
-def test_what_another_transaction_holds_is_left_until_it_ends(desk: Desk) -> None:
+def test_recovery_is_deferred_while_a_row_is_locked(desk: Desk) -> None:
     """The dead one's own, which the server has not noticed yet; or somebody's who has just claimed it."""
     first = desk.deliveries[0]
     with psycopg.connect(desk.connection.info.dsn) as other:
         other.execute(
             "INSERT INTO processed_messages (consumer, event_id) VALUES ('ledger', %s)", (first.fields[b"id"].decode(),)
         )
-        estate = desk.settle(desk.will(first))
+        estate = desk.settle(desk.crash_record(first))
         assert (estate.held, desk.rows(), len(estate.innocent)) == (1, [], 2)
         assert desk.transport.left("ledger", "dead", TOPIC, 9) == [first]
         other.rollback()
-    assert desk.settle(desk.will(first)).told == 1
+    assert desk.settle(desk.crash_record(first)).told == 1
     assert (desk.rows(), desk.pending()) == ([("failed", 1, 1)], 2)
 
 
-def test_of_several_nobody_knows_which_it_was(desk: Desk) -> None:
-    estate = desk.settle(desk.will(*desk.deliveries[:2]))
+def test_crash_in_a_batch_makes_all_its_deliveries_suspects(desk: Desk) -> None:
+    estate = desk.settle(desk.crash_record(*desk.deliveries[:2]))
     assert [(d.receipt, d.count) for d in estate.suspects] == [(d.receipt, 2) for d in desk.deliveries[:2]]
     assert (estate.innocent, estate.told, desk.rows()) == (desk.deliveries[2:], 0, [])
     assert [d.count for d in desk.transport.left("ledger", "heir", TOPIC, 9)] == [1, 1, 1], "counted when they are run"
 
 
-def test_what_was_taken_over_before_an_error_is_done_by_the_successor(
-    database_url: str, start: Callable[..., Worker]
-) -> None:
+def test_deliveries_recovered_before_an_error_are_processed(database_url: str, start: Callable[..., Worker]) -> None:
     """Of two streams the second one fails after the first one's are the successor's by Redis: nobody would find them there."""
 
     class Failing(MemoryTransport):
@@ -142,7 +140,7 @@ def test_what_was_taken_over_before_an_error_is_done_by_the_successor(
     assert transport.pending("ledger", "first") == transport.pending("ledger", "second") == 0
 
 
-def test_where_nothing_explains_the_end_each_counts_once_more(desk: Desk) -> None:
+def test_unexplained_crash_increments_every_delivery_count(desk: Desk) -> None:
     estate = desk.settle(CrashRecord("dead"))
     assert ([d.count for d in estate.innocent], estate.suspects) == ([2, 2, 2], [])
     estate = RecoveredDeliveries()
@@ -160,7 +158,7 @@ def leased(desk: Desk) -> tuple[Any, list[int]]:
     return rows[0].lease, [row.id for row in rows]
 
 
-def test_of_what_waited_one_is_counted_and_the_others_are_due_at_once(desk: Desk) -> None:
+def test_crash_counts_against_the_running_retry_and_releases_the_rest(desk: Desk) -> None:
     token, ids = leased(desk)
     will = CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True)
     assert desk.settle(will).told == 1
@@ -171,7 +169,7 @@ def test_of_what_waited_one_is_counted_and_the_others_are_due_at_once(desk: Desk
     assert found == [(ids[0], 1, True, True), (ids[1], 0, True, True), (ids[2], 0, True, True)]
 
 
-def test_what_waited_and_was_finished_or_leased_by_others_is_left_alone(desk: Desk) -> None:
+def test_recovery_skips_retries_finished_or_leased_by_other_workers(desk: Desk) -> None:
     token, ids = leased(desk)
     desk.connection.execute("DELETE FROM message_failures WHERE id = %s", (ids[0],))
     desk.connection.execute("UPDATE message_failures SET lease = %s WHERE id = %s", (uuid.uuid4(), ids[1]))

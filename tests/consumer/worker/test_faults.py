@@ -23,15 +23,7 @@ from consumer.worker import Worker
 from outbox import Event, record
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 from outbox.transport import StreamTransport
-from tests.support.consumer_harness import (
-    HANDLERS,
-    KEY,
-    TOPIC,
-    ConsumerHarness,
-    QueueHarness,
-    both,
-    credit,
-)
+from tests.support.consumer_harness import HANDLERS, KEY, TOPIC, ConsumerHarness, QueueHarness, both, credit
 from tests.support.consumer_harness import site as site
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
@@ -131,7 +123,7 @@ def cut_ten_of_twenty(number: int) -> Any:
     return "before" if number % 4 == 2 else "after"
 
 
-def test_o_18_commit_without_an_answer(site: ConsumerHarness) -> None:
+def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
     """One event a transaction, so that each cut meets an event; what is acknowledged is in the ledger before."""
     site.add(20)
     early: list[int] = []

@@ -44,14 +44,16 @@ def read_ahead(worker: Worker, transport: MemoryTransport) -> None:
     """Work until the rest has been read, and not begun; on a busy machine as on a quick one, which reads more at once."""
     found = Counter[Outcome]()
     for _ in range(3):
-        worker._sizer.quick = EVENTS
+        worker._sizer.timed_size = EVENTS
         found += worker.run_once()
-    worker._sizer.quick = EVENTS
+    worker._sizer.timed_size = EVENTS
     assert found == {APPLIED: FIRST}
     eventually(lambda: transport.pending("ledger", TOPIC) == EVENTS - FIRST)
 
 
-def test_who_is_killed_leaves_it_to_others(database: Database, start: Callable[..., Worker]) -> None:
+def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
+    database: Database, start: Callable[..., Worker]
+) -> None:
     transport = filled(MemoryTransport())
     killed = start(many(), transport, claim_seconds=60)
     read_ahead(killed, transport)
@@ -62,7 +64,9 @@ def test_who_is_killed_leaves_it_to_others(database: Database, start: Callable[.
     assert database.effects == EVENTS
 
 
-def test_who_stops_hands_it_back_at_once_as_if_not_delivered(database: Database, start: Callable[..., Worker]) -> None:
+def test_stop_releases_prefetched_deliveries_without_counting_them(
+    database: Database, start: Callable[..., Worker]
+) -> None:
     transport = filled(MemoryTransport())
     worker = start(many(), transport, claim_seconds=60)
     read_ahead(worker, transport)
@@ -105,7 +109,7 @@ class ClosedUnderfoot(MemoryTransport):
         super().close()
 
 
-def test_nothing_is_closed_while_it_is_handed_back(database: Database, start: Callable[..., Worker]) -> None:
+def test_close_waits_for_a_concurrent_release(database: Database, start: Callable[..., Worker]) -> None:
     transport = ClosedUnderfoot()
     worker = start(many(), filled(transport, 1))
     worker.run_once()
@@ -118,7 +122,7 @@ def test_nothing_is_closed_while_it_is_handed_back(database: Database, start: Ca
     assert transport.told == ["begins", "ends", "closed"], "there is nothing left, and no connection"
 
 
-def test_it_is_renewed(database: Database, start: Callable[..., Worker]) -> None:
+def test_prefetched_deliveries_are_renewed(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
     worker = start(many(), transport, claim_seconds=0.3)
     read_ahead(worker, transport)
@@ -127,7 +131,7 @@ def test_it_is_renewed(database: Database, start: Callable[..., Worker]) -> None
     assert len(before) == EVENTS - FIRST
 
 
-def test_where_no_thread_can_be_started_it_is_read_later(
+def test_worker_reads_on_demand_if_no_thread_can_start(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = threading.Thread.start
@@ -157,7 +161,7 @@ class LosesReply(MemoryTransport):
         return found
 
 
-def test_a_lost_reply_costs_time(database: Database, start: Callable[..., Worker]) -> None:
+def test_lost_prefetch_reply_only_delays_deliveries(database: Database, start: Callable[..., Worker]) -> None:
     transport = LosesReply()
     filled(transport)
     worker = start(many(), transport, claim_seconds=0.05)
@@ -170,7 +174,7 @@ def test_a_lost_reply_costs_time(database: Database, start: Callable[..., Worker
     assert database.effects == EVENTS
 
 
-def test_the_group_may_go_meanwhile(database: Database, start: Callable[..., Worker]) -> None:
+def test_prefetch_survives_a_deleted_group(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
     worker = start(many(), transport, claim_seconds=60)
     read_ahead(worker, transport)
@@ -193,7 +197,7 @@ def test_slow_events_are_left_to_others(database: Database, start: Callable[...,
     transport = filled(MemoryTransport())
     worker = start(many(), transport, claim_seconds=60)
     worker.run_once(), worker.run_once()
-    worker._sizer.quick = 10  # events in half a second
+    worker._sizer.timed_size = 10  # events in half a second
     assert worker.run_once() == {APPLIED: 10}
     assert transport.pending("ledger", TOPIC) == 246
     assert worker._sizer.count == 40  # and no more are read at once
@@ -223,7 +227,7 @@ def test_events_that_become_slow_are_committed_before_all_of_a_batch_has_run(
     assert len(done) == len({*done}) == 180
 
 
-def test_what_a_call_costs_by_itself_makes_batches_no_smaller(
+def test_fixed_call_overhead_does_not_shrink_batches(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would pay it more often: so one event a call would be the end."""
@@ -240,7 +244,7 @@ def test_what_a_call_costs_by_itself_makes_batches_no_smaller(
     assert calls == [16, 64, 256, EVENTS - FIRST]
 
 
-def test_one_answer_has_few_events_whatever_the_last_were_like(
+def test_page_size_is_bounded_regardless_of_recent_payload_sizes(
     database: Database, start: Callable[..., Worker]
 ) -> None:
     """Small ones make us ask for many, and each of these may have a megabyte."""
@@ -257,7 +261,7 @@ def test_one_answer_has_few_events_whatever_the_last_were_like(
     for _ in range(3):
         filled(transport, worker._sizer.count)
         worker.run_once()
-    worker._sizer.count = worker._sizer.quick = 1000
+    worker._sizer.count = worker._sizer.timed_size = 1000
     for _ in range(1000):
         transport.add(TOPIC, entry(payload={"text": "x" * 100_000}))
     asked.clear()

@@ -9,43 +9,43 @@ import uuid
 import pytest
 
 from consumer.ledger import LeasedRetry
-from consumer.worker.shared_state import CrashRecord, WorkerState, notes
+from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states
 from outbox.transport import Delivery
 
 TOKEN = uuid.uuid4()
 
 
-def test_a_will_says_what_the_worker_was_at() -> None:
-    (note,) = notes(1)
-    assert note.will() is None
+def test_crash_record_lists_running_deliveries() -> None:
+    (note,) = allocate_states(1)
+    assert note.crash_record() is None
     note.begin("host-1")
-    assert note.will() == CrashRecord("host-1")
+    assert note.crash_record() == CrashRecord("host-1")
     note.running([Delivery("a:1", "5-0", {})])
-    assert note.will() == CrashRecord("host-1", None, frozenset({("a:1", "5-0")}))
+    assert note.crash_record() == CrashRecord("host-1", None, frozenset({("a:1", "5-0")}))
     note.leased(TOKEN)
     note.running([LeasedRetry("a", "1-0", {}, id=7), LeasedRetry("a", "2-0", {}, id=8)])
-    assert note.will() == CrashRecord("host-1", TOKEN, rows=frozenset({7, 8}))
+    assert note.crash_record() == CrashRecord("host-1", TOKEN, rows=frozenset({7, 8}))
     note.running(())
-    assert note.will() == CrashRecord("host-1", TOKEN)
+    assert note.crash_record() == CrashRecord("host-1", TOKEN)
     note.running([Delivery("a" * 200, f"{n}-0", {}) for n in range(500)])
-    assert note.will() == CrashRecord("host-1", TOKEN, many=True)
+    assert note.crash_record() == CrashRecord("host-1", TOKEN, many=True)
     note.clear()
-    assert note.will() is None
+    assert note.crash_record() is None
 
 
-def test_notes_lie_side_by_side() -> None:
-    first, second = notes(2)
+def test_worker_states_do_not_overlap() -> None:
+    first, second = allocate_states(2)
     first.begin("one")
     second.begin("two")
     first.running([Delivery("é" * 100, f"{n}-0", {}) for n in range(280)])  # nearly all the room there is
-    assert second.will() == CrashRecord("two")
-    will = first.will()
+    assert second.crash_record() == CrashRecord("two")
+    will = first.crash_record()
     assert will is not None
     assert (len(will.deliveries), will.many) == (280, False)
 
 
 @pytest.mark.parametrize("written", range(1, 9))
-def test_a_torn_note_says_nothing(written: int) -> None:
+def test_partially_written_state_is_ignored(written: int) -> None:
     """The process is killed at each instruction that changes the memory in turn."""
 
     class Torn(bytearray):
@@ -69,21 +69,21 @@ def test_a_torn_note_says_nothing(written: int) -> None:
         whole = True
     except KeyboardInterrupt:
         whole = False
-    will = note.will()
+    will = note.crash_record()
     assert will is not None
     assert will.deliveries in ((after,) if whole else (frozenset(), after))
     assert before != will.deliveries
 
 
-def test_it_outlives_a_process_that_is_killed() -> None:
-    (note,) = notes(1)
+def test_state_survives_a_killed_process() -> None:
+    (note,) = allocate_states(1)
     if (pid := os.fork()) == 0:
         note.begin("child")
         note.running([Delivery("a", "1-0", {})])
-        note.worked()
-        note.settled(3)
-        note.settled(1)
+        note.mark_progress()
+        note.mark_recovered(3)
+        note.mark_recovered(1)
         os.kill(os.getpid(), signal.SIGKILL)
     os.waitpid(pid, 0)
-    assert note.will() == CrashRecord("child", None, frozenset({("a", "1-0")}))
-    assert (note.has_worked, note.has_failed, note.number_settled) == (True, False, 3)
+    assert note.crash_record() == CrashRecord("child", None, frozenset({("a", "1-0")}))
+    assert (note.has_progressed, note.has_failed, note.recovered_count) == (True, False, 3)

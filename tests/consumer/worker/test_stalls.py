@@ -61,7 +61,7 @@ def frozen(url: str) -> Iterator[tuple[Ledger, Connection]]:
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_what_a_frozen_process_holds_stops_nothing_else(
+def test_rows_locked_by_a_frozen_process_do_not_block_other_events(
     end: str, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     batch = three("credited")
@@ -108,9 +108,7 @@ def test_a_dead_letter_that_a_frozen_process_holds_stops_nothing_else(
     assert processor.process(batch) == [DUPLICATE, DEAD, DUPLICATE]
 
 
-def test_a_time_out_of_the_roles_that_is_shorter_than_our_patience(
-    database: Database, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_role_timeout_shorter_than_the_lock_wait(database: Database, caplog: pytest.LogCaptureFixture) -> None:
     engine = schemas.engine(f"{database.url}?options=-c%20statement_timeout%3D300", "handlers")
     batch = three("credited")
     with frozen(database.url) as (ledger, connection):
@@ -168,9 +166,7 @@ def test_an_early_version_that_a_frozen_process_holds_stops_no_version_before_it
     assert database.waiting == {}
 
 
-def test_what_a_frozen_process_holds_is_not_waited_for_when_it_is_given_back(
-    database: Database, engine: sqlalchemy.Engine
-) -> None:
+def test_release_does_not_wait_for_locked_rows(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(wallet(), engine)
     assert processor.process(deliveries(entry("unknown"), entry("unknown"))) == [PARKED, PARKED]
     database.let_go()
@@ -181,7 +177,7 @@ def test_what_a_frozen_process_holds_is_not_waited_for_when_it_is_given_back(
     assert [row.id for row in processor.due(60, 10)[0]] == [leased[1].id]
 
 
-def test_a_version_that_is_forgotten_before_it_is_locked_is_locked_anew(database: Database) -> None:
+def test_version_purged_before_locking_is_recreated(database: Database) -> None:
     entity = Entity(TOPIC, "renamed", "A")
 
     class Forgetting(psycopg.Connection[Any]):
@@ -234,7 +230,7 @@ def test_handlers_wait_for_locks_as_long_as_they_want(theirs: str, order: Order,
     engine.dispose()
 
 
-def test_no_plan_leaves_our_patience_to_the_handlers(database: Database) -> None:
+def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> None:
     """The genetic optimizer, used from two tables on, shuffles what is joined first. Also where no row is fresh."""
     ledger, ids, entities = Ledger("ledger"), [uuid7()], [Entity(TOPIC, "renamed", "A")]
     for seed in range(10):
@@ -338,7 +334,7 @@ def test_suspects_run_alone_and_are_acknowledged_one_by_one(database: Database, 
     assert pending == [3, 2, 1]
 
 
-def test_suspects_wait_for_what_is_new_but_not_for_ever(database: Database, start: Callable[..., Worker]) -> None:
+def test_suspects_yield_to_new_deliveries_without_starving(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     ran: list[str] = []
 
@@ -362,7 +358,7 @@ def test_suspects_wait_for_what_is_new_but_not_for_ever(database: Database, star
     assert ran[first:] == ["suspect", "new", "new", "suspect"]  # by turns
 
 
-def test_suspects_are_handed_back_as_they_were(database: Database, start: Callable[..., Worker]) -> None:
+def test_suspects_are_released_with_unchanged_counts(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     for _ in range(3):
         transport.add(TOPIC, entry())
@@ -390,9 +386,7 @@ def test_waiting_for_a_handler_or_a_frozen_process_makes_no_suspects(
     assert database.waiting == {"no_handler": 1}
 
 
-def test_what_a_frozen_process_holds_is_not_asked_for_all_the_time(
-    database: Database, start: Callable[..., Worker]
-) -> None:
+def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     held = entry()
     transport.add(TOPIC, held)
@@ -405,9 +399,7 @@ def test_what_a_frozen_process_holds_is_not_asked_for_all_the_time(
         assert worker.run_once() == {APPLIED: 1}
 
 
-def test_what_waits_and_a_frozen_process_holds_is_not_tried_all_the_time(
-    database: Database, start: Callable[..., Worker]
-) -> None:
+def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     consumer = wallet()
     worker = start(consumer, transport, check_seconds=2)
@@ -442,7 +434,7 @@ ENDS = [
 
 @pytest.mark.parametrize("raw", [False, True], ids=["session", "raw"])
 @pytest.mark.parametrize("error", ENDS, ids=repr)
-def test_whatever_a_handler_raises_is_a_failure_of_its_event(
+def test_any_handler_exception_fails_its_event(
     error: BaseException, raw: bool, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handler(event: Envelope, given: Any) -> None:
@@ -534,7 +526,7 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_what_a_handler_leaves_on_its_connection_stops_nobody_for_long(
+def test_leaked_session_state_does_not_stall_the_worker(
     setting: str, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     role = f"weak_{uuid7().hex}"
@@ -562,7 +554,7 @@ def test_what_a_handler_leaves_on_its_connection_stops_nobody_for_long(
         database.connection.execute(f"DROP ROLE {role}")
 
 
-def test_a_time_out_that_one_handler_leaves_costs_another_no_try(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_leaked_timeout_does_not_cost_another_event_an_attempt(database: Database, engine: sqlalchemy.Engine) -> None:
     consumer = bad(lambda event, session: session.execute(text("SET statement_timeout = '100ms'")))
     consumer.on("slow")(lambda event, session: session.execute(text("SELECT pg_sleep(0.3)")))
     processor = Processor(consumer, engine)
@@ -579,7 +571,7 @@ def test_a_handler_that_makes_its_transaction_read_only_is_no_outage(
     assert database.effects == 2
 
 
-def test_the_ledger_is_looked_after_whatever_a_handler_has_set(
+def test_maintenance_ignores_session_settings_of_handlers(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("consumer.worker.maintenance._PARTITION_SECONDS", 0)
@@ -602,7 +594,7 @@ def test_the_ledger_is_looked_after_whatever_a_handler_has_set(
     {b"%d" % number: b"x" * 1000 for number in range(5000)},
     {b"x" * 1_100_000 + b"\x00": b""},
 ], ids=["huge", "many", "a name"])  # fmt: skip
-def test_of_a_huge_entry_the_beginning_is_put_aside(
+def test_oversized_entry_is_dead_lettered_truncated(
     fields: dict[bytes, bytes], database: Database, engine: sqlalchemy.Engine
 ) -> None:
     batch = [Delivery(TOPIC, "1-0", fields), *deliveries(entry(), first=2)]
@@ -615,7 +607,7 @@ def test_of_a_huge_entry_the_beginning_is_put_aside(
     assert len(error) < 1200
 
 
-def test_an_entry_that_is_not_huge_is_put_aside_whole(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_normal_entry_is_dead_lettered_in_full(database: Database, engine: sqlalchemy.Engine) -> None:
     fields = {b"a": b"x" * (KEPT_BYTES - 1002), **{b"%03d" % n: b"" for n in range(333)}, b"bc": b""}
     assert sum(len(n) + len(v) for n, v in fields.items()) == KEPT_BYTES
     assert Processor(wallet(), engine).process([Delivery(TOPIC, "1-0", fields)]) == [DEAD]
@@ -624,7 +616,7 @@ def test_an_entry_that_is_not_huge_is_put_aside_whole(database: Database, engine
     assert "only the beginning" not in error
 
 
-def test_a_huge_event_is_put_aside_whole(
+def test_large_event_is_dead_lettered_in_full(
     database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that it can be processed again; unless it is larger than what can be handled well."""

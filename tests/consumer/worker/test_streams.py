@@ -419,9 +419,7 @@ def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: StreamHa
     assert (site.effects, site.pending(), names(site)) == (2, 0, {"keeps"})
 
 
-def test_o_55_names_that_crashed_processes_left_go_when_they_are_long_idle(
-    site: StreamHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_o_55_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     site.add(entry(), entry())
     site.redis.xgroup_create(site.key(), "ledger", "0")
     for n in range(20):
@@ -692,9 +690,7 @@ if os.environ.get("BROKEN"):
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_o_95_what_handlers_say_of_an_address_is_kept_and_logged_without_its_password(
-    guarded: dict[str, str], tmp_path: Path, form: str
-) -> None:
+def test_o_95_url_passwords_in_handler_errors_are_redacted(guarded: dict[str, str], tmp_path: Path, form: str) -> None:
     """Addresses come from files; logs, PostgreSQL and Redis are searched for the password."""
     environment = {"CONSUMER_LOG_FORMAT": form, "OUTBOX_LOG_FORMAT": form}
     for name, url in guarded.items():
@@ -742,9 +738,7 @@ def test_o_95_what_handlers_say_of_an_address_is_kept_and_logged_without_its_pas
     assert "S3cr3t" not in found
 
 
-def test_what_a_new_consumer_gets_and_that_all_works_is_said_once(
-    site: StreamHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
     def said(action: str) -> list[str]:
         return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]
 
