@@ -59,8 +59,8 @@ class Supervisor:
     Args:
         consumer: The handlers.
         settings: See `consumer.settings.ConsumerSettings`.
-        preflight: The startup check, run in its own child. Returns an exit code. In strict mode, workers start only after it
-            returns 0.
+        preflight: The startup check, run in its own child. Returns an exit code. In strict mode, workers start only
+            after it returns 0.
         metrics: Aggregates all measurements, in the child that serves them.
     """
 

@@ -1,4 +1,4 @@
-"""Test support: consumer harness."""
+"""Run consumer processes against a private database and Redis server."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ class ConsumerHarness:
         return psycopg.connect(self.database_url, autocommit=True)
 
     def run(self, *command: str, before: Sequence[str] = (), **environment: str) -> Process:
-        """A process; killed at the end if it still runs. Its output is in `output`. `before`: a command that runs it."""
+        """Start a process that is killed at teardown. `before` is an optional wrapper command."""
         clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
         settings = {
             "DATABASE_URL": self.database_url, "REDIS_URL": self.redis_url, "STARTS": str(self.starts),

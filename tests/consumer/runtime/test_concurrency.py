@@ -1,4 +1,4 @@
-"""Threads and processes of one consumer: events that end their process (case O-62), and how parent and children begin and end."""
+"""Worker threads and processes: poison messages (case O-62), startup and shutdown."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def fresh_are_handled_within(site: ConsumerHarness, seconds: float, while_: Call
     assert event, "it was over before any came"
 
 
-# --- events that end their process ----------------------------------------------------------------------------------------
+# --- events that end their process ---
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, option
 @pytest.mark.long
 @both
 def test_o_62_with_a_supervisor_of_its_own(site: ConsumerHarness) -> None:
-    """``while true``: nobody knows what it was but Redis, which counts; those delivered with it twice run alone, too."""
+    """With an external supervisor, only Redis counts deliveries; events fetched together are isolated too."""
     good, bad = send(site, *["credited"] * 20), send(site, "exit")
     good += send(site, *["credited"] * 20)
     over = threading.Event()
@@ -160,7 +160,7 @@ def test_external_kill_does_not_affect_other_processes(site: ConsumerHarness) ->
     assert letters(site) == {}
 
 
-# --- parent and children -----------------------------------------------------------------------------------------------------
+# --- parent and children ---
 
 
 def test_sigterm_stops_all_processes(site: ConsumerHarness) -> None:

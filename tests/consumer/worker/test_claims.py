@@ -62,7 +62,7 @@ def seconds_at(site: ConsumerHarness) -> float:
     return float(seconds + micros / 1e6)
 
 
-# --- slow is not dead ------------------------------------------------------------------------------------------------------
+# --- slow is not dead ---
 
 
 ASYNC = """
@@ -167,7 +167,7 @@ def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness
 
 @pytest.mark.long
 def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_processed(site: ConsumerHarness) -> None:
-    """Consumers of other topics cannot do it; the next one that can does, whenever it comes. Meanwhile `outbox status` says so."""
+    """`outbox status` reports the deliveries until a consumer of that topic reclaims them."""
     site.run("outbox", "relay")
     (site.folder / "other.py").write_text(
         "from consumer import Consumer\nwallet = Consumer('mailer', topics=['letters'])\nwallet.on('sent')(print)\n"
@@ -203,7 +203,7 @@ def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_process
 
 @pytest.mark.long
 def test_o_35_consumers_killed_while_they_take_over(site: ConsumerHarness) -> None:
-    """Nine kills instead of thirty. What the last one of them leaves is done within two claims of the one who comes then."""
+    """Uses nine kills instead of thirty. The next consumer finishes the remaining deliveries."""
     claim = 1.0
     settings = {"CONSUMER_CLAIM_SECONDS": "0.3", "CONSUMER_MAX_DELIVERIES": "1000"}
     chance, number = random.Random(35), 0
@@ -234,7 +234,7 @@ def test_o_35_consumers_killed_while_they_take_over(site: ConsumerHarness) -> No
     assert {key for key in site.redis.scan_iter() if site.redis.type(key) != b"stream"} == set(), "no lock is left"
 
 
-# --- clocks ----------------------------------------------------------------------------------------------------------------
+# --- clocks ---
 
 
 def _faked(offset: str) -> dict[str, str]:
@@ -373,12 +373,12 @@ def test_o_84_heartbeat_age_is_bounded_by_the_read_timeout(site: ConsumerHarness
     site.settled(total)
 
 
-# --- SIGTERM ---------------------------------------------------------------------------------------------------------------
+# --- SIGTERM ---
 
 
 @both
 def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
-    """Of jobs a worker has several at hand only when those before were done fast. Others have the rest within 5 s, not 60."""
+    """Other workers receive the deliveries before the claims expire. Only fast jobs are fetched together."""
     numbers = count(1)
 
     def done_by_the_other() -> float:
@@ -414,7 +414,7 @@ def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> N
 
 
 def several_at_hand(site: ConsumerHarness, name: str, gate: Path, number: int = 50) -> None:
-    """Have a worker begin the first of so many jobs, and hold others: it takes as many as it expects to do in a moment."""
+    """Make a worker start one job while it holds several others."""
 
     def held() -> int:
         gate.touch()

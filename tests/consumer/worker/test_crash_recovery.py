@@ -1,4 +1,4 @@
-"""What a successor makes of what a dead worker left, in the cases where others, or a successor before it, were quicker."""
+"""Crash recovery, including races with other workers and earlier replacements."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from consumer import Consumer, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from consumer.worker.crash_recovery import RecoveredDeliveries, settle
+from consumer.worker.crash_recovery import RecoveredDeliveries, recover
 from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
@@ -44,10 +44,10 @@ class Desk:
             self.transport.add(TOPIC, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
         self.deliveries = self.transport.read("ledger", "dead", [TOPIC], 100, 0)
 
-    def settle(self, will: CrashRecord) -> RecoveredDeliveries:
-        estate = RecoveredDeliveries()
-        settle(will, self.processor, self.transport, "ledger", "heir", [TOPIC], estate)
-        return estate
+    def recover(self, will: CrashRecord) -> RecoveredDeliveries:
+        recovered = RecoveredDeliveries()
+        recover(will, self.processor, self.transport, "ledger", "heir", [TOPIC], recovered)
+        return recovered
 
     def crash_record(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
         return CrashRecord(
@@ -70,25 +70,29 @@ def desk(database_url: str) -> Iterator[Desk]:
 
 
 def test_crash_counts_only_against_the_running_delivery(desk: Desk) -> None:
-    estate = desk.settle(desk.crash_record(desk.deliveries[1]))
-    assert (estate.innocent, estate.suspects, estate.told) == ([desk.deliveries[0], desk.deliveries[2]], [], 1)
+    recovered = desk.recover(desk.crash_record(desk.deliveries[1]))
+    assert (recovered.unaffected, recovered.suspects, recovered.recorded) == (
+        [desk.deliveries[0], desk.deliveries[2]],
+        [],
+        1,
+    )
     assert desk.rows() == [("failed", 1, 1)]
     assert desk.pending() == 2
-    assert desk.settle(desk.crash_record(desk.deliveries[1])) == RecoveredDeliveries(), "said twice, it is said once"
+    assert desk.recover(desk.crash_record(desk.deliveries[1])) == RecoveredDeliveries(), "said twice, it is said once"
     assert desk.rows() == [("failed", 1, 1)]
 
 
 def test_delivery_committed_before_a_crash_is_only_acknowledged(desk: Desk) -> None:
     first = desk.deliveries[0]
     assert desk.processor.process([first]) == [Outcome.APPLIED]
-    estate = desk.settle(desk.crash_record(first))
-    assert (desk.rows(), desk.pending(), estate.innocent) == ([], 2, desk.deliveries[1:])
+    recovered = desk.recover(desk.crash_record(first))
+    assert (desk.rows(), desk.pending(), recovered.unaffected) == ([], 2, desk.deliveries[1:])
 
 
 def test_recovery_skips_deliveries_reclaimed_by_other_workers(desk: Desk) -> None:
     (taken,) = desk.transport.claim("ledger", "quick", TOPIC, 0, 1).deliveries
-    estate = desk.settle(desk.crash_record(taken))
-    assert (estate.told, desk.rows(), estate.innocent) == (0, [], desk.deliveries[1:])
+    recovered = desk.recover(desk.crash_record(taken))
+    assert (recovered.recorded, desk.rows(), recovered.unaffected) == (0, [], desk.deliveries[1:])
     assert desk.transport.left("ledger", "quick", TOPIC, 9) == [taken]
 
 
@@ -99,23 +103,23 @@ def test_recovery_is_deferred_while_a_row_is_locked(desk: Desk) -> None:
         other.execute(
             "INSERT INTO processed_messages (consumer, event_id) VALUES ('ledger', %s)", (first.fields[b"id"].decode(),)
         )
-        estate = desk.settle(desk.crash_record(first))
-        assert (estate.held, desk.rows(), len(estate.innocent)) == (1, [], 2)
+        recovered = desk.recover(desk.crash_record(first))
+        assert (recovered.held, desk.rows(), len(recovered.unaffected)) == (1, [], 2)
         assert desk.transport.left("ledger", "dead", TOPIC, 9) == [first]
         other.rollback()
-    assert desk.settle(desk.crash_record(first)).told == 1
+    assert desk.recover(desk.crash_record(first)).recorded == 1
     assert (desk.rows(), desk.pending()) == ([("failed", 1, 1)], 2)
 
 
 def test_crash_in_a_batch_makes_all_its_deliveries_suspects(desk: Desk) -> None:
-    estate = desk.settle(desk.crash_record(*desk.deliveries[:2]))
-    assert [(d.receipt, d.count) for d in estate.suspects] == [(d.receipt, 2) for d in desk.deliveries[:2]]
-    assert (estate.innocent, estate.told, desk.rows()) == (desk.deliveries[2:], 0, [])
+    recovered = desk.recover(desk.crash_record(*desk.deliveries[:2]))
+    assert [(d.receipt, d.count) for d in recovered.suspects] == [(d.receipt, 2) for d in desk.deliveries[:2]]
+    assert (recovered.unaffected, recovered.recorded, desk.rows()) == (desk.deliveries[2:], 0, [])
     assert [d.count for d in desk.transport.left("ledger", "heir", TOPIC, 9)] == [1, 1, 1], "counted when they are run"
 
 
 def test_deliveries_recovered_before_an_error_are_processed(database_url: str, start: Callable[..., Worker]) -> None:
-    """Of two streams the second one fails after the first one's are the successor's by Redis: nobody would find them there."""
+    """The second stream fails after Redis has transferred the deliveries of the first."""
 
     class Failing(MemoryTransport):
         failures = 1
@@ -141,11 +145,11 @@ def test_deliveries_recovered_before_an_error_are_processed(database_url: str, s
 
 
 def test_unexplained_crash_increments_every_delivery_count(desk: Desk) -> None:
-    estate = desk.settle(CrashRecord("dead"))
-    assert ([d.count for d in estate.innocent], estate.suspects) == ([2, 2, 2], [])
-    estate = RecoveredDeliveries()
-    settle(CrashRecord("heir"), desk.processor, desk.transport, "ledger", "next", [TOPIC], estate)
-    assert (estate.innocent, [d.count for d in estate.suspects]) == ([], [3, 3, 3])
+    recovered = desk.recover(CrashRecord("dead"))
+    assert ([d.count for d in recovered.unaffected], recovered.suspects) == ([2, 2, 2], [])
+    recovered = RecoveredDeliveries()
+    recover(CrashRecord("heir"), desk.processor, desk.transport, "ledger", "next", [TOPIC], recovered)
+    assert (recovered.unaffected, [d.count for d in recovered.suspects]) == ([], [3, 3, 3])
 
 
 def leased(desk: Desk) -> tuple[Any, list[int]]:
@@ -161,8 +165,8 @@ def leased(desk: Desk) -> tuple[Any, list[int]]:
 def test_crash_counts_against_the_running_retry_and_releases_the_rest(desk: Desk) -> None:
     token, ids = leased(desk)
     will = CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True)
-    assert desk.settle(will).told == 1
-    assert desk.settle(will).told == 0, "again"
+    assert desk.recover(will).recorded == 1
+    assert desk.recover(will).recorded == 0, "again"
     found = desk.connection.execute(
         "SELECT id, starts, lease IS NULL, next_attempt_at <= clock_timestamp() + interval '1 s' FROM message_failures ORDER BY id"
     ).fetchall()
@@ -173,7 +177,7 @@ def test_recovery_skips_retries_finished_or_leased_by_other_workers(desk: Desk) 
     token, ids = leased(desk)
     desk.connection.execute("DELETE FROM message_failures WHERE id = %s", (ids[0],))
     desk.connection.execute("UPDATE message_failures SET lease = %s WHERE id = %s", (uuid.uuid4(), ids[1]))
-    assert desk.settle(CrashRecord("dead", token, rows=frozenset(ids[:2]), explained=True)).told == 0
+    assert desk.recover(CrashRecord("dead", token, rows=frozenset(ids[:2]), explained=True)).recorded == 0
     found = desk.connection.execute("SELECT id, starts FROM message_failures ORDER BY id").fetchall()
     assert found == [(ids[1], 1), (ids[2], 0)]
 
@@ -181,6 +185,6 @@ def test_recovery_skips_retries_finished_or_leased_by_other_workers(desk: Desk) 
 def test_the_fifth_start_is_the_last(desk: Desk) -> None:
     token, ids = leased(desk)
     desk.connection.execute("UPDATE message_failures SET starts = 5 WHERE id = %s", (ids[0],))
-    desk.settle(CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True))
+    desk.recover(CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True))
     assert desk.connection.execute("SELECT reason FROM dead_letters").fetchall() == [("process_died",)]
     assert len(desk.rows()) == 2

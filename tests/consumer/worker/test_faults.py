@@ -28,7 +28,7 @@ from tests.support.consumer_harness import site as site
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 
-# --- the proxy proves itself -------------------------------------------------------------------------------------------
+# --- the proxy proves itself ---
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ def test_the_proxy_cuts_before_or_after_a_pattern(echo: int) -> None:
         assert proxy.cuts == 2
 
 
-# --- COMMIT without an answer --------------------------------------------------------------------------------------------
+# --- COMMIT without an answer ---
 
 
 def cut_ten_of_twenty(number: int) -> Any:
@@ -200,7 +200,7 @@ def test_o_18_the_producers_retry(site: ConsumerHarness) -> None:
     assert row == (20, 20)
 
 
-# --- PostgreSQL away, consumers killed -----------------------------------------------------------------------------------
+# --- PostgreSQL away, consumers killed ---
 
 
 def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
@@ -257,7 +257,7 @@ def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: ConsumerHar
     assert (len(starts), set(starts.values())) == (100, {1})
 
 
-# --- processes that freeze or die ------------------------------------------------------------------------------------------
+# --- processes that freeze or die ---
 
 
 @pytest.mark.parametrize(
@@ -376,7 +376,7 @@ def test_an_event_that_kills_its_consumers_stops_no_other(site: ConsumerHarness)
 
 
 def test_o_25_names_are_removed_while_one_of_them_comes_back(site: ConsumerHarness) -> None:
-    """c1 is killed with ten deliveries; names are cleaned up again and again, while another process and one of its name run."""
+    """c1 is killed with ten deliveries. Names are removed repeatedly while another worker and a new c1 run."""
     site.add(10)
     first = site.consumer(CONSUMER_PROCESS_NAME="c1", GATE=str(site.folder / "gate"))
     eventually(lambda: site.pending() == 10, 20)
@@ -399,7 +399,7 @@ def test_o_25_names_are_removed_while_one_of_them_comes_back(site: ConsumerHarne
     assert len(site.redis.xinfo_consumers(KEY, "ledger")) <= 3
 
 
-# --- Redis loses everything ------------------------------------------------------------------------------------------------
+# --- Redis loses everything ---
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
@@ -435,7 +435,7 @@ def test_o_23_flushed_deleted_destroyed(
         assert "Traceback" not in site.output()
 
 
-# --- SIGTERM -----------------------------------------------------------------------------------------------------------------
+# --- SIGTERM ---
 
 
 @pytest.mark.long

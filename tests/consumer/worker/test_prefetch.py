@@ -1,4 +1,4 @@
-"""What is read while a batch is in work is lost, doubled and delayed by nothing that may happen until it is processed."""
+"""Prefetched deliveries are neither lost nor applied twice."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def filled(transport: MemoryTransport, events: int = EVENTS) -> MemoryTransport:
 
 
 def read_ahead(worker: Worker, transport: MemoryTransport) -> None:
-    """Work until the rest has been read, and not begun; on a busy machine as on a quick one, which reads more at once."""
+    """Run until the remaining events are prefetched but not started, regardless of machine speed."""
     found = Counter[Outcome]()
     for _ in range(3):
         worker._sizer.timed_size = EVENTS
@@ -79,7 +79,7 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
 
 
 class ClosedUnderfoot(MemoryTransport):
-    """While the worker closes, when it has handed back all, the thread begins that lets others have what has not started."""
+    """The shutdown thread starts releasing deliveries while the worker closes."""
 
     def __init__(self) -> None:
         super().__init__()

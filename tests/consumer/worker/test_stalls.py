@@ -1,4 +1,4 @@
-"""What could make consumers stand still: processes that freeze or die, handlers that leave settings, entries without end."""
+"""Frozen or crashed processes, leaked session settings and oversized entries do not stall a consumer."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
     made.dispose()
 
 
-# --- frozen processes --------------------------------------------------------------------------------------------------
+# --- frozen processes ---
 
 
 @contextmanager
@@ -244,7 +244,7 @@ def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> No
             connection.rollback()
 
 
-# --- processes that die ------------------------------------------------------------------------------------------------
+# --- processes that die ---
 
 
 @pytest.fixture
@@ -414,7 +414,7 @@ def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Call
     eventually(lambda: worker.run_once() == {APPLIED: 1})
 
 
-# --- what handlers raise -----------------------------------------------------------------------------------------------
+# --- what handlers raise ---
 
 
 class Own(BaseException):
@@ -514,7 +514,7 @@ def test_a_child_that_a_handler_forks_is_no_consumer(
     assert database.effects == 3
 
 
-# --- what handlers set -------------------------------------------------------------------------------------------------
+# --- what handlers set ---
 
 SETTINGS = [
     "SET ROLE {role}", "SET SESSION AUTHORIZATION {role}", "SET default_transaction_read_only = on",
@@ -586,7 +586,7 @@ def test_maintenance_ignores_session_settings_of_handlers(
     database.connection.execute(f"DROP ROLE {role}")
 
 
-# --- entries without end -----------------------------------------------------------------------------------------------
+# --- entries without end ---
 
 
 @pytest.mark.parametrize("fields", [

@@ -73,7 +73,7 @@ def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
     return total
 
 
-# --- end to end ------------------------------------------------------------------------------------------------------
+# --- end to end ---
 
 
 def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
@@ -190,7 +190,7 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
 def test_two_databases_with_odd_schema_names_and_an_empty_search_path(
     empty_database_url: str, database_url: str, redis_url: str, prefix: str
 ) -> None:
-    """The outbox in one database, the consumer in another; both sides make partitions, and the relay looks after groups."""
+    """The outbox and the consumer run their maintenance in separate databases."""
     theirs, ours = (f"{url}?options=-c%20search_path%3D" for url in (empty_database_url, database_url))
     schemas.upgrade(theirs, "outbox", schema="Té x")
     schemas.upgrade(ours, "consumer", schema="Sel ect")
@@ -302,7 +302,7 @@ def test_o_74_a_column_is_added_under_running_processes(
     assert site.count("SELECT balance, name, version FROM public.accounts") == (263, "n12", 12)
 
 
-# --- pending deliveries ------------------------------------------------------------------------------------------------
+# --- pending deliveries ---
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
@@ -440,7 +440,7 @@ def calls(stats: dict[str, Any], command: str) -> int:
     return int(stats.get(f"cmdstat_{command}", {}).get("calls", 0))
 
 
-# --- clients -----------------------------------------------------------------------------------------------------------
+# --- clients ---
 
 
 @pytest.mark.parametrize("decode", [False, True], ids=["bytes", "decode_responses"])
@@ -475,7 +475,7 @@ def test_o_69_binary_values_between_good_ones(site: StreamHarness, decode: bool,
     pool.disconnect()
 
 
-# --- lanes -------------------------------------------------------------------------------------------------------------
+# --- lanes ---
 
 
 def test_a_topic_over_several_lanes(site: StreamHarness) -> None:
@@ -513,7 +513,7 @@ def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: i
     assert site.effects == 0
 
 
-# --- the command -------------------------------------------------------------------------------------------------------
+# --- the command ---
 
 PASSWORD, ENCODED = "S3cr3t!%@", "S3cr3t!%25%40"
 
@@ -597,7 +597,7 @@ RELAY = ("outbox", "relay", "--log-level", "debug")
 @pytest.mark.long
 @pytest.mark.timeout(400)  # forty processes
 def test_o_95_no_command_ever_shows_a_password(guarded: dict[str, str], tmp_path: Path) -> None:
-    """Every fault of the addresses that a command uses, with all logs on; what goes on trying is stopped when it says so."""
+    """Try each connection URL fault with full logging. Commands that retry are stopped once they log it."""
 
     def wrong(name: str) -> dict[str, str]:
         return guarded | {name: guarded[name].replace("S3cr3t", "S3cr3tWRONG")}
