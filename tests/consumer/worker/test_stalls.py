@@ -19,7 +19,7 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Order
-from consumer.ledger import KEPT_BYTES, Connection, DeadLetter, Entity, Ledger
+from consumer.ledger import TRUNCATED_BYTES, Connection, DeadLetter, Entity, Ledger
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.processing.runner import Runner
@@ -601,15 +601,15 @@ def test_oversized_entry_is_dead_lettered_truncated(
     assert Processor(wallet(), engine).process(batch) == [DEAD, APPLIED]
     kept, error = database.one("SELECT fields, error FROM public.dead_letters")
     whole = [part for pair in fields.items() for part in pair]
-    assert KEPT_BYTES // 4 < sum(map(len, kept)) <= KEPT_BYTES
+    assert TRUNCATED_BYTES // 4 < sum(map(len, kept)) <= TRUNCATED_BYTES
     assert all(part.startswith(found) for part, found in zip(whole, kept, strict=False))
     assert f"only the beginning of its {sum(map(len, whole))} bytes is kept" in error
     assert len(error) < 1200
 
 
 def test_normal_entry_is_dead_lettered_in_full(database: Database, engine: sqlalchemy.Engine) -> None:
-    fields = {b"a": b"x" * (KEPT_BYTES - 1002), **{b"%03d" % n: b"" for n in range(333)}, b"bc": b""}
-    assert sum(len(n) + len(v) for n, v in fields.items()) == KEPT_BYTES
+    fields = {b"a": b"x" * (TRUNCATED_BYTES - 1002), **{b"%03d" % n: b"" for n in range(333)}, b"bc": b""}
+    assert sum(len(n) + len(v) for n, v in fields.items()) == TRUNCATED_BYTES
     assert Processor(wallet(), engine).process([Delivery(TOPIC, "1-0", fields)]) == [DEAD]
     kept, error = database.one("SELECT fields, error FROM public.dead_letters")
     assert dict(zip(kept[::2], kept[1::2], strict=True)) == fields
@@ -625,7 +625,7 @@ def test_large_event_is_dead_lettered_in_full(
     batch = deliveries(*(entry("moved", {"name": "x" * 2_000_000}) for _ in range(2)))
     processor = Processor(consumer, engine)
     assert processor.process(batch[:1]) == [DEAD]
-    monkeypatch.setattr("consumer.ledger.LARGEST_BYTES", 1_000_000)
+    monkeypatch.setattr("consumer.ledger.dead_letters.MAX_EVENT_BYTES", 1_000_000)
     assert processor.process(batch[1:]) == [DEAD]
     (whole, first), (cut, second) = database.all("SELECT cut, error FROM public.dead_letters ORDER BY id")
     assert (whole, cut) == (False, True)
