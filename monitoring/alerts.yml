@@ -1,7 +1,7 @@
-# Alerts for relay and consumers. Each has a section of its name in docs/operations/runbook.md: what it means, what to look at, what to do.
+# Alerts for relays and consumers. Each has a section in docs/operations/runbook.md.
 #
-# What several processes say about the same server is the same, so that `max by` takes it once. Times are for a service whose events
-# should take effect within seconds: raise them where yours may take longer.
+# Several processes report the same server state, so `max by` deduplicates it. The thresholds assume that events
+# should be applied within seconds; raise them if yours may take longer.
 groups:
   - name: outbox
     rules:
@@ -9,16 +9,16 @@ groups:
         expr: max by (stream) (outbox_relay_lost_events_total) > 0
         labels: {severity: critical}
         annotations:
-          summary: "PostgreSQL has lost events that stream {{ $labels.stream }} has"
-          description: "{{ $value }} events were published before the database went back, and may have been applied."
+          summary: "PostgreSQL lost events that were published to stream {{ $labels.stream }}"
+          description: "{{ $value }} events were published before a database failover or restore and may have been applied."
 
       - alert: OutboxServerAway
         expr: max by (server) (outbox_server_up) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.server }} does not answer"
-          description: "No relay or consumer reaches it. Nothing is lost; work goes on when it is back."
+          summary: "{{ $labels.server }} is unavailable"
+          description: "No relay or consumer can reach the server. No events are lost; processing resumes when it recovers."
 
       - alert: OutboxRelayMissing
         expr: absent(outbox_relay_standing_by)
@@ -26,23 +26,23 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No relay is running"
-          description: "Events are recorded and nobody publishes them."
+          description: "Recorded events are not being published. Start a relay."
 
       - alert: OutboxLoopStandsStill
         expr: max by (job, instance, loop) (outbox_loop_stands_still) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.loop }} of {{ $labels.instance }} stands still"
-          description: "/livez of that process says since when, and at what it is."
+          summary: "{{ $labels.loop }} on {{ $labels.instance }} is stalled"
+          description: "Request /livez from the process to see the current operation and its duration."
 
       - alert: OutboxBacklogOld
         expr: max by (topic) (outbox_backlog_seconds) > 60
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Events of topic {{ $labels.topic }} are not published"
-          description: "The oldest was committed {{ $value | humanizeDuration }} ago."
+          summary: "Events in topic {{ $labels.topic }} are not being published"
+          description: "The oldest unpublished event was committed {{ $value | humanizeDuration }} ago."
 
       - alert: OutboxStreamPaused
         expr: max by (stream, reason) (outbox_stream_paused) > 0
@@ -50,24 +50,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Stream {{ $labels.stream }} is paused ({{ $labels.reason }})"
-          description: "The outbox holds what is recorded meanwhile."
+          description: "New events stay in the outbox until publishing resumes."
 
       - alert: OutboxGroupStill
-        # Its oldest event grows older by a second a second.
+        # Without progress, the age of the oldest event increases by one second per second.
         expr: min_over_time(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0 and deriv(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0.95
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Consumer {{ $labels.group }} does nothing for topic {{ $labels.topic }}"
-          description: "It has acknowledged nothing for a quarter of an hour, and there is something."
+          summary: "Consumer {{ $labels.group }} is making no progress on topic {{ $labels.topic }}"
+          description: "Its oldest unacknowledged event has not changed for 15 minutes. Check that it is running."
 
       - alert: OutboxGroupBehind
         expr: max by (topic, group) (outbox_group_unacknowledged_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Consumer {{ $labels.group }} is behind in topic {{ $labels.topic }}"
-          description: "The oldest event that it has not acknowledged was published {{ $value | humanizeDuration }} ago."
+          summary: "Consumer {{ $labels.group }} is lagging on topic {{ $labels.topic }}"
+          description: "Its oldest unacknowledged event was published {{ $value | humanizeDuration }} ago."
 
       - alert: OutboxConsumerPaused
         expr: max by (consumer, reason) (outbox_consumer_paused) > 0
@@ -75,30 +75,30 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is paused"
-          description: "{{ if eq $labels.reason `dead_letters` }}So many events died of late that it tries nothing more.{{ else }}So many events wait for another try that it reads nothing new.{{ end }}"
+          description: "{{ if eq $labels.reason `dead_letters` }}Processing is paused because too many events were dead-lettered recently.{{ else }}Reading is paused because too many events are awaiting a retry.{{ end }}"
 
       - alert: OutboxDeadLetters
         expr: max by (consumer, topic) (outbox_dead_letters) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Consumer {{ $labels.consumer }} has dead letters of topic {{ $labels.topic }}"
-          description: "{{ $value }} events were not applied, and are not tried again by themselves."
+          summary: "Consumer {{ $labels.consumer }} has dead letters in topic {{ $labels.topic }}"
+          description: "{{ $value }} events were not applied and will not be retried automatically. Requeue or discard them."
 
       - alert: OutboxJobsOrphaned
         expr: max by (queue) (outbox_queue_jobs{status="orphaned"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Nobody takes over jobs of queue {{ $labels.queue }}"
-          description: "{{ $value }} jobs belong to processes that are gone."
+          summary: "Orphaned jobs in queue {{ $labels.queue }}"
+          description: "{{ $value }} jobs have expired claims and no worker has taken over. Check that the consumer is running."
 
       - alert: OutboxRedisMemory
         expr: max(outbox_redis_memory_ratio) > 0.7
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Redis' memory is {{ $value | humanizePercentage }} full"
-          description: "The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80 % by default."
+          summary: "Redis memory is {{ $value | humanizePercentage }} full"
+          description: "The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80% by default."
 
       - alert: OutboxOldTransaction
         expr: max(outbox_oldest_transaction_seconds) > 3600
@@ -106,4 +106,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A transaction has been open for {{ $value | humanizeDuration }}"
-          description: "Publishing goes on beside it, but VACUUM removes nothing that died since."
+          description: "Publishing continues, but VACUUM cannot remove rows deleted or updated since it began."

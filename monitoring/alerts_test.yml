@@ -3,14 +3,14 @@ rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: all is well and nothing is said
+  - name: no alert fires on a healthy system
     interval: 1m
     input_series:
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="a"}', values: '0x60'}
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="b"}', values: '1x60'}
       - {series: 'outbox_relay_lost_events_total{stream="payments"}', values: '0x60'}
       - {series: 'outbox_server_up{server="redis"}', values: '1x60'}
-      - {series: 'outbox_loop_progress_seconds{loop="worker-0"}', values: '0+60x60'}  # at a job that may take an hour
+      - {series: 'outbox_loop_progress_seconds{loop="worker-0"}', values: '0+60x60'}  # running a job that may take an hour
       - {series: 'outbox_loop_stands_still{loop="worker-0"}', values: '0x60'}
       - {series: 'outbox_backlog_seconds{topic="payments"}', values: '0 0.2 0 0x60'}
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '0 0.2 0 0x60'}
@@ -34,10 +34,10 @@ tests:
       - {eval_time: 1h, alertname: OutboxRedisMemory}
       - {eval_time: 1h, alertname: OutboxOldTransaction}
 
-  - name: a consumer that is gone, with dead letters, and no relay
+  - name: a stopped consumer with dead letters, and no relay
     interval: 1m
     input_series:
-      # Two relays say the same of one group; then both are gone.
+      # Two relays report the same group.
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet", instance="a"}', values: '0+60x30'}
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet", instance="b"}', values: '0+60x30'}
       - {series: 'outbox_dead_letters{consumer="wallet", topic="payments", instance="a"}', values: '3x30'}
@@ -48,31 +48,31 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, topic: payments, group: wallet}
             exp_annotations:
-              summary: Consumer wallet does nothing for topic payments
-              description: It has acknowledged nothing for a quarter of an hour, and there is something.
+              summary: Consumer wallet is making no progress on topic payments
+              description: Its oldest unacknowledged event has not changed for 15 minutes. Check that it is running.
       - eval_time: 20m
         alertname: OutboxGroupBehind
         exp_alerts:
           - exp_labels: {severity: warning, topic: payments, group: wallet}
             exp_annotations:
-              summary: Consumer wallet is behind in topic payments
-              description: The oldest event that it has not acknowledged was published 20m 0s ago.
+              summary: Consumer wallet is lagging on topic payments
+              description: Its oldest unacknowledged event was published 20m 0s ago.
       - eval_time: 20m
         alertname: OutboxDeadLetters
         exp_alerts:
           - exp_labels: {severity: warning, consumer: wallet, topic: payments}
             exp_annotations:
-              summary: Consumer wallet has dead letters of topic payments
-              description: 3 events were not applied, and are not tried again by themselves.
+              summary: Consumer wallet has dead letters in topic payments
+              description: 3 events were not applied and will not be retried automatically. Requeue or discard them.
       - eval_time: 20m
         alertname: OutboxRelayMissing
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: No relay is running
-              description: Events are recorded and nobody publishes them.
+              description: Recorded events are not being published. Start a relay.
 
-  - name: a slow consumer is behind, and does not stand still
+  - name: a slow consumer is lagging but not stalled
     interval: 1m
     input_series:
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '400+30x30'}
@@ -83,15 +83,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, topic: payments, group: wallet}
             exp_annotations:
-              summary: Consumer wallet is behind in topic payments
-              description: The oldest event that it has not acknowledged was published 19m 10s ago.
+              summary: Consumer wallet is lagging on topic payments
+              description: Its oldest unacknowledged event was published 19m 10s ago.
 
   - name: servers, loops, pauses and losses
     interval: 1m
     input_series:
       - {series: 'outbox_server_up{server="redis", instance="a"}', values: '0x20'}
       - {series: 'outbox_server_up{server="postgresql", instance="a"}', values: '0x20'}
-      - {series: 'outbox_server_up{server="postgresql", instance="b"}', values: '1x20'}  # one way to it is cut, it is not away
+      - {series: 'outbox_server_up{server="postgresql", instance="b"}', values: '1x20'}  # reachable from one instance
       - {series: 'outbox_loop_stands_still{job="outbox-consumer", instance="a", loop="worker-0"}', values: '1x20'}
       - {series: 'outbox_backlog_seconds{topic="payments"}', values: '0+60x20'}
       - {series: 'outbox_stream_paused{stream="payments", reason="length"}', values: '1x20'}
@@ -106,61 +106,61 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, server: redis}
             exp_annotations:
-              summary: redis does not answer
-              description: No relay or consumer reaches it. Nothing is lost; work goes on when it is back.
+              summary: redis is unavailable
+              description: No relay or consumer can reach the server. No events are lost; processing resumes when it recovers.
       - eval_time: 15m
         alertname: OutboxLoopStandsStill
         exp_alerts:
           - exp_labels: {severity: critical, job: outbox-consumer, instance: a, loop: worker-0}
             exp_annotations:
-              summary: worker-0 of a stands still
-              description: /livez of that process says since when, and at what it is.
+              summary: worker-0 on a is stalled
+              description: Request /livez from the process to see the current operation and its duration.
       - eval_time: 15m
         alertname: OutboxBacklogOld
         exp_alerts:
           - exp_labels: {severity: critical, topic: payments}
             exp_annotations:
-              summary: Events of topic payments are not published
-              description: The oldest was committed 15m 0s ago.
+              summary: Events in topic payments are not being published
+              description: The oldest unpublished event was committed 15m 0s ago.
       - eval_time: 15m
         alertname: OutboxStreamPaused
         exp_alerts:
           - exp_labels: {severity: warning, stream: payments, reason: length}
             exp_annotations:
               summary: Stream payments is paused (length)
-              description: The outbox holds what is recorded meanwhile.
+              description: New events stay in the outbox until publishing resumes.
       - eval_time: 15m
         alertname: OutboxConsumerPaused
         exp_alerts:
           - exp_labels: {severity: critical, consumer: wallet, reason: dead_letters}
             exp_annotations:
               summary: Consumer wallet is paused
-              description: So many events died of late that it tries nothing more.
+              description: Processing is paused because too many events were dead-lettered recently.
       - eval_time: 15m
         alertname: OutboxJobsOrphaned
         exp_alerts:
           - exp_labels: {severity: warning, queue: mail}
             exp_annotations:
-              summary: Nobody takes over jobs of queue mail
-              description: 4 jobs belong to processes that are gone.
+              summary: Orphaned jobs in queue mail
+              description: 4 jobs have expired claims and no worker has taken over. Check that the consumer is running.
       - eval_time: 15m
         alertname: OutboxRedisMemory
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: Redis' memory is 75% full
-              description: The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80 % by default.
+              summary: Redis memory is 75% full
+              description: The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80% by default.
       - eval_time: 15m
         alertname: OutboxOldTransaction
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: A transaction has been open for 2h 0m 0s
-              description: Publishing goes on beside it, but VACUUM removes nothing that died since.
+              description: Publishing continues, but VACUUM cannot remove rows deleted or updated since it began.
       - eval_time: 15m
         alertname: OutboxEventsLost
         exp_alerts:
           - exp_labels: {severity: critical, stream: payments}
             exp_annotations:
-              summary: PostgreSQL has lost events that stream payments has
-              description: 2 events were published before the database went back, and may have been applied.
+              summary: PostgreSQL lost events that were published to stream payments
+              description: 2 events were published before a database failover or restore and may have been applied.

@@ -1,11 +1,11 @@
-# Prometheus for compose.yaml's profile `monitoring`: every container of relay and consumer, however many there are.
+# Configuration for the `monitoring` profile of compose.yaml. Scrapes every relay and consumer container.
 global:
   scrape_interval: 10s
   evaluation_interval: 10s
 
 rule_files: [alerts.yml]
 
-# To be told, name your Alertmanager here:
+# To receive notifications, configure your Alertmanager here:
 # alerting: {alertmanagers: [{static_configs: [{targets: ["alertmanager:9093"]}]}]}
 
 scrape_configs:

@@ -20,20 +20,20 @@ T = TypeVar("T")
 _log = logging.getLogger("consumer.dashboard.looks")
 
 #: Time that a page waits for a running query.
-PATIENCE_SECONDS: Final = 1.5
+WAIT_SECONDS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
-class Seen(Generic[T]):
+class CachedResult(Generic[T]):
     """A cached query result.
 
     Attributes:
-        answer: The last successful result, if any.
+        value: The last successful result, if any.
         age_seconds: The age of that result.
         error: The reason that no newer result is available.
     """
 
-    answer: T | None
+    value: T | None
     age_seconds: float
     error: str | None
 
@@ -44,48 +44,48 @@ class CachedQuery(Generic[T]):
     At most one refresh runs at a time.
     """
 
-    def __init__(self, question: Callable[[], T], fresh_seconds: float) -> None:
-        self._question, self._fresh_seconds = question, fresh_seconds
+    def __init__(self, query: Callable[[], T], max_age_seconds: float) -> None:
+        self._query, self._max_age_seconds = query, max_age_seconds
         self._changed = threading.Condition()
-        self._answer: T | None = None
-        self._answered_at = self._ended_at = float("-inf")
-        self._began_at: float | None = None
+        self._value: T | None = None
+        self._succeeded_at = self._finished_at = float("-inf")
+        self._started_at: float | None = None
         self._error: str | None = None
 
-    def newest(self, patience_seconds: float = PATIENCE_SECONDS) -> Seen[T]:
-        """Return the latest result, waiting for a refresh until `patience_seconds` after it started."""
+    def get(self, wait_seconds: float = WAIT_SECONDS) -> CachedResult[T]:
+        """Return the latest result, waiting for a refresh until `wait_seconds` after it started."""
         with self._changed:
             now = time.monotonic()
-            if self._began_at is None and now - self._ended_at >= self._fresh_seconds:
-                self._began_at = now
-                threading.Thread(target=self._ask, name="dashboard-look", daemon=True).start()
-            if self._began_at is not None:
-                self._changed.wait_for(lambda: self._began_at is None, max(0, self._began_at + patience_seconds - now))
+            if self._started_at is None and now - self._finished_at >= self._max_age_seconds:
+                self._started_at = now
+                threading.Thread(target=self._refresh, name="dashboard-query", daemon=True).start()
+            if self._started_at is not None:
+                self._changed.wait_for(lambda: self._started_at is None, max(0, self._started_at + wait_seconds - now))
             now = time.monotonic()
             error = self._error
-            if self._began_at is not None and now - self._began_at >= PATIENCE_SECONDS:
-                error = error or f"there has been no answer for {now - self._began_at:.0f} s"
-            return Seen(self._answer, now - self._answered_at, error)
+            if self._started_at is not None and now - self._started_at >= WAIT_SECONDS:
+                error = error or f"no response for {now - self._started_at:.0f} s"
+            return CachedResult(self._value, now - self._succeeded_at, error)
 
     @property
-    def last(self) -> T | None:
+    def cached(self) -> T | None:
         """The cached result, without waiting or refreshing."""
         with self._changed:
-            return self._answer
+            return self._value
 
-    def _ask(self) -> None:
-        answer, error = None, None
+    def _refresh(self) -> None:
+        value, error = None, None
         try:
-            answer = self._question()
+            value = self._query()
         except (psycopg.Error, OutboxError) as failure:
             error = one_line(failure)
         except Exception:  # report the failure, or the refresh would never finish
-            _log.exception("a look failed", extra={"action": "dashboard_look_failed"})
-            error = "the look failed, and the log of the dashboard says why"
+            _log.exception("a dashboard query failed", extra={"action": "dashboard_look_failed"})
+            error = "the query failed; see the dashboard log for details"
         with self._changed:
-            self._ended_at, self._began_at, self._error = time.monotonic(), None, error
+            self._finished_at, self._started_at, self._error = time.monotonic(), None, error
             if error is None:
-                self._answer, self._answered_at = answer, self._ended_at
+                self._value, self._succeeded_at = value, self._finished_at
             self._changed.notify_all()
 
 
@@ -94,24 +94,24 @@ class History:
 
     Args:
         points: Samples retained per series.
-        every_seconds: The sample interval. A sample that arrives sooner replaces the newest one.
+        interval_seconds: The sample interval. A sample that arrives sooner replaces the newest one.
     """
 
-    def __init__(self, points: int = 120, every_seconds: float = 5.0) -> None:
-        self._every_seconds = every_seconds
+    def __init__(self, points: int = 120, interval_seconds: float = 5.0) -> None:
+        self._interval_seconds = interval_seconds
         self._samples: deque[tuple[float, Mapping[str, float]]] = deque(maxlen=points)
         self._lock = threading.Lock()
 
-    def add(self, numbers: Mapping[str, float], at: float | None = None) -> None:
+    def add(self, values: Mapping[str, float], at: float | None = None) -> None:
         """Record a value per series name. `at` is monotonic time in seconds."""
         now = time.monotonic() if at is None else at
         with self._lock:
-            if len(self._samples) > 1 and now - self._samples[-2][0] < self._every_seconds:
+            if len(self._samples) > 1 and now - self._samples[-2][0] < self._interval_seconds:
                 self._samples.pop()
-            self._samples.append((now, numbers))
+            self._samples.append((now, values))
 
-    def of(self, name: str) -> Iterator[tuple[float, float]]:
+    def series(self, name: str) -> Iterator[tuple[float, float]]:
         """Return (time, value) pairs, oldest first."""
         with self._lock:
             samples = list(self._samples)
-        return ((at, numbers[name]) for at, numbers in samples if name in numbers)
+        return ((at, values[name]) for at, values in samples if name in values)

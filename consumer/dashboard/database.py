@@ -12,23 +12,23 @@ from consumer.ledger import Connection
 from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings
 
-#: Connection and query timeouts.
-_CONNECT_SECONDS, ANSWER_SECONDS = 3, 5.0
+_CONNECT_TIMEOUT_SECONDS = 3
+QUERY_TIMEOUT_SECONDS = 5.0
 
 
-def impatient(settings: DashboardSettings) -> DashboardSettings:
+def with_connect_timeout(settings: DashboardSettings) -> DashboardSettings:
     """Return the settings with a short connection timeout, unless the URL specifies one."""
-    address = settings.database_url.get_secret_value()
-    if "connect_timeout" in conninfo_to_dict(address):
+    url = settings.database_url.get_secret_value()
+    if "connect_timeout" in conninfo_to_dict(url):
         return settings
     return settings.model_copy(
-        update={"database_url": SecretStr(make_conninfo(address, connect_timeout=_CONNECT_SECONDS))}
+        update={"database_url": SecretStr(make_conninfo(url, connect_timeout=_CONNECT_TIMEOUT_SECONDS))}
     )
 
 
 @contextmanager
-def reached(settings: DashboardSettings) -> Iterator[Connection]:
+def connect(settings: DashboardSettings) -> Iterator[Connection]:
     """Open a connection in autocommit mode."""
-    address = settings.database_url.get_secret_value()
-    with schemas.connect(address, "outbox dashboard", autocommit=True) as connection:
+    url = settings.database_url.get_secret_value()
+    with schemas.connect(url, "outbox dashboard", autocommit=True) as connection:
         yield connection

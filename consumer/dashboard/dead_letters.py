@@ -12,7 +12,7 @@ from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.cli.dead_letters import selection_of
-from consumer.dashboard.reach import ANSWER_SECONDS, reached
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, connect
 from consumer.ledger import Connection, Operations, Selection
 from consumer.operations.dead_letters import Progress, choose, discard, requeue
 from consumer.operations.views import STAY, fields_shown, pairs_of
@@ -22,138 +22,158 @@ from outbox.store import Store
 from outbox.transport.base import CONSUMER_NAME
 
 #: Dead letters per page.
-_SHOWN: Final = 100
+_PAGE_SIZE: Final = 100
 #: Time limits for an action and for its preview, after which the page reports partial progress.
-_WORK_SECONDS, _FORESEE_SECONDS = 10.0, 1.0
+_ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 1.0
 #: Search filters, as in `consumer dead list`.
-_WORDS: Final = ("reason", "type", "topic", "key", "since", "until")
+_FILTERS: Final = ("reason", "type", "topic", "key", "since", "until")
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class DeadLetterAction:
     """The display text of a dead-letter action."""
 
     name: str
     verb: str
-    done: str
-    says: str
+    past_tense: str
+    description: str
 
 
 _ACTIONS: Final = {
-    "requeue": Action(
-        "requeue", "Requeue", "requeued",
-        "The handler runs again at once, with all attempts and the same event id. What was applied after all is not applied "
-        "again.",
+    "requeue": DeadLetterAction(
+        "requeue",
+        "Requeue",
+        "requeued",
+        "The handler runs again immediately, with the same event ID and a reset attempt count. "
+        "Events that were already applied are skipped.",
     ),
-    "discard": Action(
-        "discard", "Discard", "discarded",
-        "What is discarded is deleted with its payload, and cannot be brought back. Its event is never applied, also if it comes "
-        "again.",
+    "discard": DeadLetterAction(
+        "discard",
+        "Discard",
+        "discarded",
+        "Discarding permanently deletes a dead letter and its payload. "
+        "The event is never applied, even if it is delivered again.",
     ),
-}  # fmt: skip
+}
 
 
-def pages(settings: DashboardSettings, schema: str) -> Blueprint:
+def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
     """Create the blueprint for ``/dead``."""
-    found = Blueprint("dead", __name__, url_prefix="/dead")
+    blueprint = Blueprint("dead", __name__, url_prefix="/dead")
 
     @contextmanager
-    def opened(name: str) -> Iterator[tuple[Connection, Operations]]:
+    def open_consumer(name: str) -> Iterator[tuple[Connection, Operations]]:
         if not CONSUMER_NAME.fullmatch(name):
             abort(404)
-        with reached(settings) as connection:
+        with connect(settings) as connection:
             schemas.check_revision(connection, "consumer", schema)
             yield connection, Operations(name, schema)
 
-    @found.get("/")
+    @blueprint.get("/")
     def consumers() -> ResponseReturnValue:
-        with reached(settings) as connection, schemas.answering(connection, ANSWER_SECONDS):
+        with connect(settings) as connection, schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
             dead = Store(settings.schema_name).put_aside(connection, schema, "dead_letters")
             if dead is None:
                 schemas.check_revision(connection, "consumer", schema)
             names = sorted({name for _, name in dead or ()})
-            sums = {name: Operations(name, schema).sums(connection) for name in names}
-        return render_template("consumers.html", sums=sums)
+            totals = {name: Operations(name, schema).sums(connection) for name in names}
+        return render_template("consumers.html", totals=totals)
 
-    @found.get("/<name>/")
-    def letters(name: str) -> ResponseReturnValue:
+    @blueprint.get("/<name>/")
+    def list_dead_letters(name: str) -> ResponseReturnValue:
         after = min(request.args.get("after", 0, type=int), 2**63 - 1)
-        with opened(name) as (connection, operations), schemas.answering(connection, ANSWER_SECONDS):
-            selection = replace(_searched(connection, operations), after=after, limit=_SHOWN + 1)
+        with open_consumer(name) as (connection, operations), schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
+            selection = replace(_selection(connection, operations), after=after, limit=_PAGE_SIZE + 1)
             with connection.transaction():
-                some = list(operations.letters(connection, selection))
+                rows = list(operations.letters(connection, selection))
             kinds = operations.kinds(connection, Selection(), 50)
         return render_template(
-            "letters.html", name=name, letters=some[:_SHOWN], more=len(some) > _SHOWN, kinds=kinds,
-            total=sum(number for _, _, number in kinds), search=_search(), reasons=sorted({reason for reason, _, _ in kinds}),
-        )  # fmt: skip
+            "dead_letters.html",
+            name=name,
+            dead_letters=rows[:_PAGE_SIZE],
+            has_more=len(rows) > _PAGE_SIZE,
+            search=_filters(),
+            reasons=sorted({reason for reason, _, _ in kinds}),
+        )
 
-    @found.get("/<name>/<int:number>")
-    def letter(name: str, number: int) -> ResponseReturnValue:
+    @blueprint.get("/<name>/<int:number>")
+    def detail(name: str, number: int) -> ResponseReturnValue:
         payload = "payload" in request.args
         with (
-            opened(name) as (connection, operations),
-            schemas.answering(connection, ANSWER_SECONDS),
+            open_consumer(name) as (connection, operations),
+            schemas.answering(connection, QUERY_TIMEOUT_SECONDS),
             connection.transaction(),
         ):
-            whole = next(operations.letters_whole(connection, Selection(numbers=(number,))), None)
-        if whole is None:
+            row = next(operations.letters_whole(connection, Selection(numbers=(number,))), None)
+        if row is None:
             abort(404)
-        fields = fields_shown(pairs_of(whole[1]), payload)
-        return render_template("letter.html", name=name, letter=whole[0], fields=fields, payload=payload)
+        fields = fields_shown(pairs_of(row[1]), payload)
+        return render_template("dead_letter.html", name=name, dead_letter=row[0], fields=fields, payload=payload)
 
-    @found.get("/<name>/<any(requeue, discard):what>")
-    def confirm(name: str, what: str) -> ResponseReturnValue:
+    @blueprint.get("/<name>/<any(requeue, discard):action>")
+    def confirm(name: str, action: str) -> ResponseReturnValue:
         """Preview the action and the number of dead letters affected."""
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
-        with opened(name) as (connection, operations):
-            with schemas.answering(connection, ANSWER_SECONDS):
+        with open_consumer(name) as (connection, operations):
+            with schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
                 now = operations.now(connection)
-                selection = _searched(connection, operations)
+                selection = _selection(connection, operations)
                 # Exclude events dead-lettered after this preview.
                 until = min(now, selection.until or now)
-                chosen = choose(connection, operations, replace(selection, until=until))
-            foreseen = Progress()
-            if what == "requeue":
-                foreseen = _taken(requeue(connection, operations, chosen, dry_run=True), _FORESEE_SECONDS)
+                selected = choose(connection, operations, replace(selection, until=until))
+            preview = Progress()
+            if action == "requeue":
+                preview = _run_steps(requeue(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
         return render_template(
-            "confirm.html", name=name, action=_ACTIONS[what], chosen=chosen, foreseen=foreseen, stay=STAY,
-            search=_search() | {"until": until.isoformat()}, ids=request.args.getlist("id"),
-        )  # fmt: skip
+            "confirm.html",
+            name=name,
+            action=_ACTIONS[action],
+            selected=selected,
+            preview=preview,
+            skip_reasons=STAY,
+            search=_filters() | {"until": until.isoformat()},
+            ids=request.args.getlist("id"),
+        )
 
-    @found.post("/<name>/<any(requeue, discard):what>")
-    def act(name: str, what: str) -> ResponseReturnValue:
+    @blueprint.post("/<name>/<any(requeue, discard):action>")
+    def apply(name: str, action: str) -> ResponseReturnValue:
         """Run the action up to the time limit. The result page has a button to continue."""
-        with opened(name) as (connection, operations):
-            chosen = choose(connection, operations, _searched(connection, operations))
-            steps = (requeue if what == "requeue" else discard)(connection, operations, chosen)
-            progress = _taken(steps, _WORK_SECONDS)
+        with open_consumer(name) as (connection, operations):
+            selected = choose(connection, operations, _selection(connection, operations))
+            steps = (requeue if action == "requeue" else discard)(connection, operations, selected)
+            progress = _run_steps(steps, _ACTION_SECONDS)
         return render_template(
-            "done.html", name=name, action=_ACTIONS[what], chosen=chosen, progress=progress, stay=STAY,
-            search=_search(), ids=request.form.getlist("id"),
-        )  # fmt: skip
+            "result.html",
+            name=name,
+            action=_ACTIONS[action],
+            selected=selected,
+            progress=progress,
+            skip_reasons=STAY,
+            search=_filters(),
+            ids=request.form.getlist("id"),
+        )
 
-    return found
+    return blueprint
 
 
-def _taken(steps: Iterator[Progress], seconds: float) -> Progress:
+def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:
     """Run steps until `seconds` have passed, and return the latest progress."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     progress = next(steps, Progress())
-    while time.monotonic() < end and (more := next(steps, None)):
-        progress = more
+    while time.monotonic() < deadline and (step := next(steps, None)):
+        progress = step
     return progress
 
 
-def _search() -> dict[str, str]:
+def _filters() -> dict[str, str]:
     """Return the request's non-empty search filters."""
-    return {word: value for word in _WORDS if (value := request.values.get(word, "").strip())}
+    return {name: value for name in _FILTERS if (value := request.values.get(name, "").strip())}
 
 
-def _searched(connection: Connection, operations: Operations) -> Selection:
+def _selection(connection: Connection, operations: Operations) -> Selection:
     """Select the checked dead letters, or else those that match the search."""
-    search, ids = _search(), request.values.getlist("id") or None
-    reason, type, topic, key, since, until = (search.get(word) for word in _WORDS)
-    everything = request.method == "GET"  # GET is read-only, so it needs no filter
-    return selection_of(connection, operations, ids, reason, type, topic, key, since, until, all_of_them=everything)
+    search, ids = _filters(), request.values.getlist("id") or None
+    reason, type, topic, key, since, until = (search.get(name) for name in _FILTERS)
+    allow_all = request.method == "GET"  # GET is read-only, so it needs no filter
+    return selection_of(connection, operations, ids, reason, type, topic, key, since, until, all_of_them=allow_all)

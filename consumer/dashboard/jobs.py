@@ -10,7 +10,7 @@ from typing import Final
 from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard.looks import Seen
+from consumer.dashboard.cache import CachedResult
 from consumer.ledger import Operations
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, foreseen, opened, status_of
 from consumer.operations.views import ended, fields_shown, pairs_of, summary
@@ -19,78 +19,90 @@ from outbox.operations import QueueStatus
 from outbox.settings import DashboardSettings
 
 #: Jobs per page.
-_SHOWN: Final = 100
+_PAGE_SIZE: Final = 100
 
 
-def pages(settings: DashboardSettings, schema: str, queues: Callable[[], Seen[list[QueueStatus]]]) -> Blueprint:
+def create_blueprint(
+    settings: DashboardSettings, schema: str, queues: Callable[[], CachedResult[list[QueueStatus]]]
+) -> Blueprint:
     """Create the blueprint for ``/jobs``."""
-    found = Blueprint("jobs", __name__, url_prefix="/jobs")
+    blueprint = Blueprint("jobs", __name__, url_prefix="/jobs")
 
-    def known(desk: JobAdmin, queue: str, id: uuid.UUID) -> tuple[JobDetails, str | None]:
+    def find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> tuple[JobDetails, str | None]:
         """Return the job and the consumer whose ledger would record its cancellation."""
-        if queue not in desk.owners:
+        if queue not in admin.owners:
             abort(404)
-        owners = sorted(desk.owners[queue])
+        owners = sorted(admin.owners[queue])
         try:
-            (job,) = desk.all_known([str(id)], owners, [queue])
+            (job,) = admin.all_known([str(id)], owners, [queue])
         except SettingsError:
             abort(404)
         return job, next(iter(job.outcomes), owners[0] if owners else None)
 
-    @found.get("/")
+    @blueprint.get("/")
     def overview() -> ResponseReturnValue:
-        return render_template("queues.html", seen=queues())
+        return render_template("queues.html", result=queues())
 
-    @found.get("/<queue>/")
-    def of_queue(queue: str) -> ResponseReturnValue:
+    @blueprint.get("/<queue>/")
+    def list_jobs(queue: str) -> ResponseReturnValue:
         status = request.args.get("status", OPEN[0])
         if status not in OPEN + FINISHED:
             abort(404)
-        with opened(settings, schema) as desk:
-            if queue not in desk.owners:
+        with opened(settings, schema) as admin:
+            if queue not in admin.owners:
                 abort(404)
-            some = list(islice(desk.jobs(queue, status), _SHOWN + 1))
+            jobs = list(islice(admin.jobs(queue, status), _PAGE_SIZE + 1))
         return render_template(
             "jobs.html",
             queue=queue,
             status=status,
             statuses=OPEN + FINISHED,
-            jobs=list(map(summary, some[:_SHOWN])),
-            more=len(some) > _SHOWN,
+            jobs=list(map(summary, jobs[:_PAGE_SIZE])),
+            has_more=len(jobs) > _PAGE_SIZE,
         )
 
-    @found.get("/<queue>/<uuid:id>")
+    @blueprint.get("/<queue>/<uuid:id>")
     def job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
         payload = "payload" in request.args
-        with opened(settings, schema) as desk:
-            one, consumer = known(desk, queue, id)
-            away = desk.away
-        raw = next((parts for _, _, parts in one.waiting + one.dead), None)
-        pairs = pairs_of(raw) if raw else one.state.fields.items() if one.state else ()
+        with opened(settings, schema) as admin:
+            details, consumer = find_job(admin, queue, id)
+            redis_error = admin.away
+        raw = next((parts for _, _, parts in details.waiting + details.dead), None)
+        pairs = pairs_of(raw) if raw else details.state.fields.items() if details.state else ()
         return render_template(
-            "job.html", queue=queue, job=one, status=status_of(one), consumer=consumer, away=away, payload=payload,
+            "job.html",
+            queue=queue,
+            job=details,
+            status=status_of(details),
+            consumer=consumer,
+            redis_error=redis_error,
+            payload=payload,
             fields=fields_shown(pairs, payload),
-        )  # fmt: skip
+        )
 
-    @found.get("/<queue>/<uuid:id>/cancel")
+    @blueprint.get("/<queue>/<uuid:id>/cancel")
     def confirm(queue: str, id: uuid.UUID) -> ResponseReturnValue:
         """Preview the cancellation."""
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
-        with opened(settings, schema) as desk:
-            one, consumer = known(desk, queue, id)
-        end = foreseen(one, consumer) if consumer else None
-        says = ended(end, one, consumer, True) if end and consumer else "has no consumer yet in whose ledger to say so"
-        return render_template("cancel.html", queue=queue, job=one, says=says, end=end)
+        with opened(settings, schema) as admin:
+            details, consumer = find_job(admin, queue, id)
+        outcome = foreseen(details, consumer) if consumer else None
+        message = (
+            ended(outcome, details, consumer, True)
+            if outcome and consumer
+            else "has no consumer yet, so no ledger can record its cancellation"
+        )
+        return render_template("cancel.html", queue=queue, job=details, message=message, outcome=outcome)
 
-    @found.post("/<queue>/<uuid:id>/cancel")
-    def act(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        with opened(settings, schema) as desk:
-            one, consumer = known(desk, queue, id)
+    @blueprint.post("/<queue>/<uuid:id>/cancel")
+    def cancel_job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
+        with opened(settings, schema) as admin:
+            details, consumer = find_job(admin, queue, id)
             if consumer is None:
                 abort(404)
-            end = cancel(desk.connection, Operations(consumer, schema), desk.lists, queue, id)
-        says = ended(end, one, consumer, False)
-        return render_template("cancel.html", queue=queue, job=one, says=says, end=end, done=True)
+            outcome = cancel(admin.connection, Operations(consumer, schema), admin.lists, queue, id)
+        message = ended(outcome, details, consumer, False)
+        return render_template("cancel.html", queue=queue, job=details, message=message, outcome=outcome, done=True)
 
-    return found
+    return blueprint

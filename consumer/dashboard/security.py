@@ -36,56 +36,60 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
 }
 #: Endpoints that need no login.
-_OPEN = frozenset({"login", "static"})
-_SESSION = timedelta(hours=12)
+_PUBLIC_ENDPOINTS = frozenset({"login", "static"})
+_SESSION_LIFETIME = timedelta(hours=12)
 #: Maximum characters of the URL saved during login. It shares the session cookie, and browsers drop cookies over 4096
 #: bytes.
-_LONGEST_WANTED = 2000
+_MAX_NEXT_URL_LENGTH = 2000
 
 
-class Attempts:
+class LoginRateLimiter:
     """A login rate limit per client address. A blocked address is rejected even with the correct token.
 
     Args:
-        most: Failed attempts within `seconds` that block an address.
-        addresses: Maximum addresses tracked. The one that failed least recently is evicted first.
+        max_failures: Failed attempts within `window_seconds` that block an address.
+        max_addresses: Maximum addresses tracked. The one that failed least recently is evicted first.
     """
 
-    def __init__(self, most: int = 10, seconds: float = 60, addresses: int = 10_000) -> None:
-        self._most, self._seconds, self._addresses = most, seconds, addresses
-        self._wrong: OrderedDict[str, list[float]] = OrderedDict()
+    def __init__(self, max_failures: int = 10, window_seconds: float = 60, max_addresses: int = 10_000) -> None:
+        self._max_failures, self._window_seconds, self._max_addresses = max_failures, window_seconds, max_addresses
+        self._failures: OrderedDict[str, list[float]] = OrderedDict()
         self._lock = threading.Lock()
 
     def wait_seconds(self, address: str) -> float:
         """Return the time until the next attempt is allowed, or 0."""
         with self._lock:
             recent = self._recent(address)
-            return recent[-self._most] + self._seconds - time.monotonic() if len(recent) >= self._most else 0
+            return (
+                recent[-self._max_failures] + self._window_seconds - time.monotonic()
+                if len(recent) >= self._max_failures
+                else 0
+            )
 
-    def failed(self, address: str) -> None:
+    def record_failure(self, address: str) -> None:
         """Record a failed attempt."""
         with self._lock:
-            self._wrong[address] = [*self._recent(address), time.monotonic()]
-            self._wrong.move_to_end(address)
-            if len(self._wrong) > self._addresses:
-                self._wrong.popitem(last=False)
+            self._failures[address] = [*self._recent(address), time.monotonic()]
+            self._failures.move_to_end(address)
+            if len(self._failures) > self._max_addresses:
+                self._failures.popitem(last=False)
 
     def _recent(self, address: str) -> list[float]:
-        since = time.monotonic() - self._seconds
-        return [at for at in self._wrong.get(address, ()) if at > since]
+        since = time.monotonic() - self._window_seconds
+        return [at for at in self._failures.get(address, ()) if at > since]
 
 
 def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
     """Install the request checks, security headers, and login and logout routes on `app`."""
-    address = urlsplit(settings.dashboard_url or "")
-    attempts = Attempts()
+    public_url = urlsplit(settings.dashboard_url or "")
+    limiter = LoginRateLimiter()
     app.config.update(
         SECRET_KEY=secrets.token_bytes(32),
         SESSION_COOKIE_NAME=f"outbox_dashboard_{settings.dashboard_port}",  # cookies are not scoped by port
         SESSION_COOKIE_HTTPONLY=True,
         SESSION_COOKIE_SAMESITE="Strict",
-        SESSION_COOKIE_SECURE=address.scheme == "https",
-        PERMANENT_SESSION_LIFETIME=_SESSION,
+        SESSION_COOKIE_SECURE=public_url.scheme == "https",
+        PERMANENT_SESSION_LIFETIME=_SESSION_LIFETIME,
         SESSION_REFRESH_EACH_REQUEST=False,  # a late response could otherwise undo a logout
         WTF_CSRF_TIME_LIMIT=None,  # valid for the session: a page may be open for hours
         MAX_CONTENT_LENGTH=2**20,
@@ -93,21 +97,20 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
     )
 
     @app.before_request
-    def admit() -> ResponseReturnValue | None:
-        if not _is_ours(request.host, address.hostname):
+    def check_request() -> ResponseReturnValue | None:
+        if not _is_allowed_host(request.host, public_url.hostname):
             abort(421)
-        if request.endpoint in _OPEN:
+        if request.endpoint in _PUBLIC_ENDPOINTS:
             return None
-        if not session.get("admitted"):
+        if not session.get("authenticated"):
             if request.method != "GET":
                 abort(401)
             if request.headers.get("Sec-Fetch-Site") == "cross-site":
-                # Cross-site navigation omits the SameSite cookie. This page reloads itself so that the browser sends
-                # it.
-                return render_template("again.html")
-            wanted = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
-            if request.endpoint and len(wanted) <= _LONGEST_WANTED:
-                session["wanted"] = wanted
+                # Cross-site navigation omits the SameSite cookie. The browser sends it when this page reloads itself.
+                return render_template("reload.html")
+            next_url = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
+            if request.endpoint and len(next_url) <= _MAX_NEXT_URL_LENGTH:
+                session["next_url"] = next_url
             return redirect(url_for("login"), 303)
         if settings.dashboard_read_only and request.method not in ("GET", "HEAD") and request.endpoint != "logout":
             abort(403, "This dashboard is read-only.")
@@ -116,7 +119,7 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
     CSRFProtect(app)
 
     @app.after_request
-    def harden(response: Response) -> Response:
+    def add_security_headers(response: Response) -> Response:
         response.headers.update(_HEADERS)
         if request.endpoint != "static":
             response.headers["Cache-Control"] = "no-store"
@@ -124,20 +127,22 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
 
     @app.route("/login", methods=["GET", "POST"])
     def login() -> ResponseReturnValue:
-        given = request.form.get("token") or request.args.get("token")
-        if given is None:
-            return redirect(url_for("overview"), 303) if session.get("admitted") else render_template("login.html")
-        who = request.remote_addr or ""
-        if (wait := attempts.wait_seconds(who)) > 0:
-            page = render_template("login.html", wrong=f"Too many wrong tokens. Try again in {wait:.0f} seconds.")
+        submitted = request.form.get("token") or request.args.get("token")
+        if submitted is None:
+            return redirect(url_for("overview"), 303) if session.get("authenticated") else render_template("login.html")
+        address = request.remote_addr or ""
+        if (wait := limiter.wait_seconds(address)) > 0:
+            page = render_template(
+                "login.html", error=f"Too many failed login attempts. Try again in {wait:.0f} seconds."
+            )
             return page, 429, {"Retry-After": str(int(wait) + 1)}
-        if not hmac.compare_digest(given.strip().encode(errors="replace"), token.encode()):
-            attempts.failed(who)
-            return render_template("login.html", wrong="That is not the token."), 403
-        wanted = session.get("wanted")
+        if not hmac.compare_digest(submitted.strip().encode(errors="replace"), token.encode()):
+            limiter.record_failure(address)
+            return render_template("login.html", error="Invalid token."), 403
+        next_url = session.get("next_url")
         session.clear()
-        session["admitted"] = session.permanent = True
-        return redirect(wanted or url_for("overview"), 303)
+        session["authenticated"] = session.permanent = True
+        return redirect(next_url or url_for("overview"), 303)
 
     @app.post("/logout")
     def logout() -> ResponseReturnValue:
@@ -145,13 +150,13 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
         return redirect(url_for("login"), 303)
 
 
-def _is_ours(host: str, name: str | None) -> bool:
+def _is_allowed_host(host: str, configured_name: str | None) -> bool:
     """Return whether the host is localhost, the configured name, or an IP address, which cannot be rebound."""
-    found = (urlsplit(f"//{host}").hostname or "").rstrip(".")
-    if found in ("localhost", name):
+    hostname = (urlsplit(f"//{host}").hostname or "").rstrip(".")
+    if hostname in ("localhost", configured_name):
         return True
     try:
-        ipaddress.ip_address(found)
+        ipaddress.ip_address(hostname)
     except ValueError:
         return False
     return True

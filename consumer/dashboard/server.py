@@ -22,7 +22,7 @@ _log = logging.getLogger("consumer.dashboard.server")
 
 _THREADS = 8
 #: Background poll interval, which prevents sparkline gaps while no page is open.
-_LOOK_SECONDS = 5.0
+_POLL_SECONDS = 5.0
 
 
 def serve(settings: DashboardSettings, consumer_schema: str) -> None:
@@ -31,43 +31,45 @@ def serve(settings: DashboardSettings, consumer_schema: str) -> None:
     Raises:
         SettingsError: The host and port cannot be bound.
     """
-    given = settings.dashboard_token
-    token = given.get_secret_value() if given else secrets.token_urlsafe(24)
+    configured_token = settings.dashboard_token
+    token = configured_token.get_secret_value() if configured_token else secrets.token_urlsafe(24)
     app = create_app(settings, token, consumer_schema)
     host, port = settings.dashboard_host, settings.dashboard_port
     try:
-        listening = socket.create_server(
-            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+        listener = socket.create_server(
+            (host, port),
+            family=socket.AF_INET6 if ":" in host else socket.AF_INET,
             dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
-        )  # fmt: skip
+        )
     except OSError as error:
         reason = error.strerror or str(error)
         raise SettingsError(
-            f"OUTBOX_DASHBOARD_HOST, OUTBOX_DASHBOARD_PORT: cannot listen on {host}:{port}: {reason}; say another --port (0: any that "
-            "is free) or --host"
+            f"OUTBOX_DASHBOARD_HOST, OUTBOX_DASHBOARD_PORT: cannot listen on {host}:{port}: {reason}; "
+            "choose another --host or --port (0 selects a free port)"
         ) from None
     prefix = urlsplit(settings.dashboard_url or "").path.rstrip("/")
-    server = waitress.create_server(app, sockets=[listening], threads=_THREADS, ident=None, url_prefix=prefix)
-    here = "localhost" if host in ("0.0.0.0", "::") else f"[{host}]" if ":" in host else host
-    address = (settings.dashboard_url or f"http://{here}:{listening.getsockname()[1]}").rstrip("/")
-    typer.echo(f"The dashboard is at {address}/" + ("" if given else f"login?token={token}"))
+    server = waitress.create_server(app, sockets=[listener], threads=_THREADS, ident=None, url_prefix=prefix)
+    url_host = "localhost" if host in ("0.0.0.0", "::") else f"[{host}]" if ":" in host else host
+    url = (settings.dashboard_url or f"http://{url_host}:{listener.getsockname()[1]}").rstrip("/")
+    typer.echo(f"The dashboard is at {url}/" + ("" if configured_token else f"login?token={token}"))
     if not _is_loopback(host):
         _log.warning(
-            "the dashboard listens on %s, where others can reach it, and speaks no TLS: put a proxy with HTTPS before it", host,
+            "the dashboard is listening on %s without TLS and other hosts may reach it; put it behind an HTTPS proxy",
+            host,
             extra={"action": "dashboard_exposed"},
-        )  # fmt: skip
-    ended = threading.Event()
+        )
+    stopped = threading.Event()
 
-    def watch() -> None:
-        while not ended.wait(_LOOK_SECONDS):
-            app.extensions["outbox_look"].newest(0)
+    def poll() -> None:
+        while not stopped.wait(_POLL_SECONDS):
+            app.extensions["outbox_status"].get(0)
 
-    threading.Thread(target=watch, name="dashboard-watch", daemon=True).start()
+    threading.Thread(target=poll, name="dashboard-poll", daemon=True).start()
     stop_on_signals(sys.exit)  # SystemExit stops `run`
     try:
         server.run()
     finally:
-        ended.set()
+        stopped.set()
         server.close()
 
 

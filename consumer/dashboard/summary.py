@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
-from outbox.operations import GroupStatus, Status, StreamStatus
+from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.rates import BEHIND_SECONDS, StatusSnapshot, problems, unsealed
 from outbox.text.formatting import format_duration
 from outbox.transport.base import topic_of
@@ -31,17 +31,18 @@ class Topic:
     @property
     def unpublished(self) -> int | None:
         """The number of unpublished events, or None if Redis is unavailable."""
-        return self.unsealed + total if (total := add(each.unpublished for each in self.streams)) is not None else None
+        sealed = sum_known(stream.unpublished for stream in self.streams)
+        return None if sealed is None else self.unsealed + sealed
 
     @property
     def unpublished_seconds(self) -> float | None:
         return oldest([self.unsealed_seconds, *(stream.unpublished_seconds for stream in self.streams)])
 
 
-def add(numbers: Iterable[int | None]) -> int | None:
+def sum_known(numbers: Iterable[int | None]) -> int | None:
     """Sum the known values. Return None if the input is non-empty and all values are None."""
-    known = list(numbers)
-    return None if known and all(n is None for n in known) else sum(n or 0 for n in known)
+    values = list(numbers)
+    return None if values and all(n is None for n in values) else sum(n or 0 for n in values)
 
 
 def oldest(ages: Iterable[float | None]) -> float | None:
@@ -51,118 +52,131 @@ def oldest(ages: Iterable[float | None]) -> float | None:
 
 def topics(status: Status) -> list[Topic]:
     """Return the topics sorted by name, excluding queues."""
-    found: dict[str, Topic] = {}
+    by_name: dict[str, Topic] = {}
     for name, (count, age) in status.unsealed.items():
-        found[name] = Topic(name, count, age)
+        by_name[name] = Topic(name, count, age)
     for stream in status.streams:
-        found.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
-    for topic in found.values():
-        topic.groups = [_together(groups) for groups in _by_name(topic.streams).values()]
-    return [found[name] for name in sorted(found) if not is_queue(name)]
+        by_name.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
+    for topic in by_name.values():
+        topic.groups = [_merge_lanes(groups) for groups in _groups_by_name(topic.streams).values()]
+    return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
 
 
-def foremost(found: Sequence[Topic], most: int) -> list[Topic]:
-    """Return up to `most` topics with the oldest backlogs, sorted by name."""
+def most_delayed(candidates: Sequence[Topic], limit: int) -> list[Topic]:
+    """Return up to `limit` topics with the oldest backlogs, sorted by name."""
 
-    def waits(topic: Topic) -> float:
+    def backlog_age(topic: Topic) -> float:
         return oldest([topic.unpublished_seconds, *(group.unacknowledged_seconds for group in topic.groups)]) or 0
 
-    return sorted(sorted(found, key=waits, reverse=True)[:most], key=lambda topic: topic.name)
+    return sorted(sorted(candidates, key=backlog_age, reverse=True)[:limit], key=lambda topic: topic.name)
 
 
-def _by_name(streams: Iterable[StreamStatus]) -> dict[str, list[GroupStatus]]:
-    found: dict[str, list[GroupStatus]] = {}
+def _groups_by_name(streams: Iterable[StreamStatus]) -> dict[str, list[GroupStatus]]:
+    by_name: dict[str, list[GroupStatus]] = {}
     for stream in streams:
         for group in stream.groups:
-            found.setdefault(group.name, []).append(group)
-    return dict(sorted(found.items()))
+            by_name.setdefault(group.name, []).append(group)
+    return dict(sorted(by_name.items()))
 
 
-def _together(lanes: Sequence[GroupStatus]) -> GroupStatus:
+def _merge_lanes(lanes: Sequence[GroupStatus]) -> GroupStatus:
     """Aggregate a group's status across a topic's lanes."""
-    there = [group.there for group in lanes]
+    existence = [group.there for group in lanes]
     return replace(
         lanes[0],
         unacknowledged=sum(group.unacknowledged for group in lanes),
         unacknowledged_seconds=oldest(group.unacknowledged_seconds for group in lanes),
-        undelivered=add(group.undelivered for group in lanes),
+        undelivered=sum_known(group.undelivered for group in lanes),
         pending=sum(group.pending for group in lanes),
         oldest_pending_seconds=oldest(group.oldest_pending_seconds for group in lanes),
         still_seconds=min((group.still_seconds for group in lanes if group.still_seconds is not None), default=None),
         idle_seconds=min((group.idle_seconds for group in lanes if group.idle_seconds is not None), default=None),
-        there=False if False in there else there[0],
-        dead=add(group.dead for group in lanes),
-        waiting=add(group.waiting for group in lanes),
-        orphaned=add(group.orphaned for group in lanes),
+        there=False if False in existence else existence[0],
+        dead=sum_known(group.dead for group in lanes),
+        waiting=sum_known(group.waiting for group in lanes),
+        orphaned=sum_known(group.orphaned for group in lanes),
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Station:
+class Stage:
     """A stage of the event pipeline.
 
     Attributes:
         name: The stage name, also its series name in the history.
-        number: The stage's count, or None if unknown.
+        count: The stage's count, or None if unknown.
         level: The stage's health.
         rate: Events per second, or None if not yet known or not measured.
     """
 
     name: Literal["outbox", "batches", "streams", "consumers", "effects"]
-    number: int | None
+    count: int | None
     level: Literal["ok", "warning", "error"]
-    says: str
+    caption: str
     rate: float | None = None
 
 
-def stations(look: StatusSnapshot) -> list[Station]:
+def stages(snapshot: StatusSnapshot) -> list[Stage]:
     """Return the pipeline stages in order."""
-    found, status, rates = look.found, look.found.status, look.rates
-    new, new_seconds = unsealed(found), oldest(age for _, age in status.unsealed.values())
-    unpublished = add(stream.unpublished for stream in status.streams)
-    paused = any(stream.paused for stream in status.streams)
-    streams = [stream for stream in status.streams if not is_queue(stream.stream)]
-    groups = [group for stream in streams for group in stream.groups]
-    queues = found.queues or []
-    # Delayed jobs do not count as backlog.
-    behind = sum(group.unacknowledged for group in groups)
-    behind += sum(queue.counts["ready"] + queue.counts["running"] for queue in queues)
-    behind_seconds = oldest(
-        [*(group.unacknowledged_seconds for group in groups), *(queue.oldest_ready_seconds for queue in queues)]
-    )
-    dead, waiting = (None if each is None else sum(each.values()) for each in (found.aside.dead, found.aside.waiting))
+    overview, rates = snapshot.found, snapshot.rates
     return [
-        Station(
-            "outbox", new, "error" if status.relays == 0 and new else "ok",
-            f"recorded, the oldest {format_duration(new_seconds or 0)} ago" if new else "all taken up",
-            rates.recorded if rates else None,
-        ),
-        Station(
-            "batches", unpublished, "error" if status.redis_error or paused else "ok",
-            "not known: Redis does not answer" if unpublished is None
-            else f"sealed and not published{', paused' if paused else ''}" if unpublished else "all published",
-        ),
-        Station(
-            "streams", None if status.redis_error else sum(stream.entries for stream in streams),
-            "error" if status.redis_error else "warning" if any(stream.error for stream in streams) else "ok",
-            "entries in 1 stream" if len(streams) == 1 else f"entries in {len(streams)} streams",
-            rates.published if rates else None,
-        ),
-        Station(
-            "consumers", behind, "warning" if (behind_seconds or 0) > BEHIND_SECONDS else "ok",
-            f"to do, the oldest {format_duration(behind_seconds or 0)} old" if behind else "all done",
-            sum(rates.applied.values()) if rates else None,
-        ),
-        Station(
-            "effects", dead, "warning" if dead else "ok",
-            "dead letters: their tables are elsewhere" if dead is None
-            else f"dead letters, {waiting:,} wait for another try" if waiting else "dead letters",
-        ),
-    ]  # fmt: skip
+        _outbox_stage(overview, rates.recorded if rates else None),
+        _batches_stage(overview.status),
+        _streams_stage(overview.status, rates.published if rates else None),
+        _consumers_stage(overview, sum(rates.applied.values()) if rates else None),
+        _effects_stage(overview.aside),
+    ]
+
+
+def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
+    count, age = unsealed(overview), oldest(age for _, age in overview.status.unsealed.values())
+    caption = f"awaiting the relay, oldest {format_duration(age or 0)}" if count else "no backlog"
+    return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
+
+
+def _batches_stage(status: Status) -> Stage:
+    count = sum_known(stream.unpublished for stream in status.streams)
+    paused = any(stream.paused for stream in status.streams)
+    if count is None:
+        caption = "unknown: Redis is unavailable"
+    elif count:
+        caption = "unpublished events, paused" if paused else "unpublished events"
+    else:
+        caption = "all published"
+    return Stage("batches", count, "error" if status.redis_error or paused else "ok", caption)
+
+
+def _streams_stage(status: Status, rate: float | None) -> Stage:
+    streams = [stream for stream in status.streams if not is_queue(stream.stream)]
+    caption = "entries in 1 stream" if len(streams) == 1 else f"entries in {len(streams)} streams"
+    if status.redis_error:
+        return Stage("streams", None, "error", caption, rate)
+    count = sum(stream.entries for stream in streams)
+    return Stage("streams", count, "warning" if any(stream.error for stream in streams) else "ok", caption, rate)
+
+
+def _consumers_stage(overview: Overview, rate: float | None) -> Stage:
+    groups = [group for stream in overview.status.streams if not is_queue(stream.stream) for group in stream.groups]
+    queues = overview.queues or []
+    # Delayed jobs do not count as backlog.
+    count = sum(group.unacknowledged for group in groups)
+    count += sum(queue.counts["ready"] + queue.counts["running"] for queue in queues)
+    ages = [group.unacknowledged_seconds for group in groups] + [queue.oldest_ready_seconds for queue in queues]
+    age = oldest(ages) or 0
+    caption = f"unacknowledged, oldest {format_duration(age)}" if count else "no backlog"
+    return Stage("consumers", count, "warning" if age > BEHIND_SECONDS else "ok", caption, rate)
+
+
+def _effects_stage(failures: FailureCounts) -> Stage:
+    if failures.dead is None:
+        return Stage("effects", None, "ok", "dead letters: consumer tables not accessible")
+    dead, waiting = sum(failures.dead.values()), sum((failures.waiting or {}).values())
+    caption = f"dead letters, {waiting:,} awaiting retry" if waiting else "dead letters"
+    return Stage("effects", dead, "warning" if dead else "ok", caption)
 
 
 #: The detail page per finding code. Other findings link to the doctor page.
-PAGES: Final = {
+DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
     "group-behind": ("topics", "Topics"),
@@ -171,13 +185,13 @@ PAGES: Final = {
 }
 
 
-def troubles(look: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
+def merge_problems(snapshot: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
     """Merge current problems with the doctor's findings, errors first."""
-    found = problems(look.found) if look else []
-    known = {finding.code for finding in found}
-    wrong = [each for each in findings if each.level != "ok" and each.code not in known]
-    found += [each for each in wrong if each.level == "error"]
-    if codes := [each.code for each in wrong if each.level == "warning"]:
-        what = "the doctor has a warning" if len(codes) == 1 else f"the doctor has {len(codes)} warnings"
-        found.append(Finding("doctor", "warning", what, ", ".join(dict.fromkeys(codes))))
-    return sorted(found, key=lambda finding: finding.level != "error")
+    merged = problems(snapshot.found) if snapshot else []
+    reported = {finding.code for finding in merged}
+    additional = [finding for finding in findings if finding.code not in reported]
+    merged += [finding for finding in additional if finding.level == "error"]
+    if codes := [finding.code for finding in additional if finding.level == "warning"]:
+        message = "doctor reports 1 warning" if len(codes) == 1 else f"doctor reports {len(codes)} warnings"
+        merged.append(Finding("doctor", "warning", message, ", ".join(dict.fromkeys(codes))))
+    return sorted(merged, key=lambda finding: finding.level != "error")

@@ -5,6 +5,11 @@ its own thread and a short timeout. At the connection limit, the oldest is close
 
 Processing does not depend on this server. If the port is taken, for example by an exiting predecessor, the server logs
 a warning and keeps retrying.
+
+The standard library does the parsing (`http.server`) and threading (`socketserver`). Its `ThreadingHTTPServer` alone is
+not sufficient: it starts an unlimited number of threads, buffers up to 6 MB of headers per connection, leaves the port
+bound in forked children, and busy-loops if a handler closes its socket. Subclassing it would save no code and add a
+reverse name lookup when binding.
 """
 
 from __future__ import annotations
@@ -27,8 +32,8 @@ from socketserver import ThreadingTCPServer
 from typing import Any, Final, Protocol
 
 from outbox.settings import Settings
-from outbox.telemetry import Measurement
 from outbox.telemetry.health import Health
+from outbox.telemetry.measurements import Measurement
 
 _log = logging.getLogger("outbox.monitor")
 
@@ -45,14 +50,14 @@ class MetricsRenderer(Protocol):
 
 
 #: Timeout for each socket read or write.
-_CLIENT_SECONDS: Final = 5.0
+_CLIENT_TIMEOUT_SECONDS: Final = 5.0
 #: Maximum combined size of the request line and headers.
-_REQUEST_BYTES: Final = 16_384
+_MAX_REQUEST_BYTES: Final = 16_384
 #: Maximum number of concurrent connections.
-_CONNECTIONS: Final = 64
+_MAX_CONNECTIONS: Final = 64
 #: Delay between attempts to bind the port.
-_AGAIN_SECONDS: Final = 5.0
-_NO_METRICS: Final = "no metrics: install them with pip install '/path/to/outbox-consumer[metrics]'\n"
+_BIND_RETRY_SECONDS: Final = 5.0
+_NO_METRICS: Final = "metrics require the metrics extra: pip install '/path/to/outbox-consumer[metrics]'\n"
 
 
 @contextmanager
@@ -61,63 +66,67 @@ def monitored(settings: Settings, health: Health, metrics: MetricsRenderer | Non
     if settings.http_port is None:
         yield
         return
-    ending = threading.Event()
+    stop = threading.Event()
     threading.Thread(
         target=serve,
-        args=(settings.http_host, settings.http_port, health, metrics, ending),
+        args=(settings.http_host, settings.http_port, health, metrics, stop),
         name="monitor",
         daemon=True,
     ).start()
     try:
         yield
     finally:
-        ending.set()
+        stop.set()
 
 
-def serve(host: str, port: int, health: Health, metrics: MetricsRenderer | None, ending: threading.Event) -> None:
-    """Serve until `ending` is set, retrying indefinitely if the port cannot be bound."""
+def serve(host: str, port: int, health: Health, metrics: MetricsRenderer | None, stop: threading.Event) -> None:
+    """Serve until `stop` is set, retrying indefinitely if the port cannot be bound."""
     if metrics:
         metrics.health = health
-    told = ""
-    while not ending.is_set():
+    logged_problem = ""
+    while not stop.is_set():
         try:
             server = EndpointServer(host, port, health, metrics)
         except OSError as error:
             problem = f"{error.strerror or error}"
-            if problem != told:
+            if problem != logged_problem:
                 _log.warning(
-                    "health and metrics are not served at %s port %d for now: %s; work goes on, and it is tried again every %g s",
-                    host, port, problem, _AGAIN_SECONDS, extra={"action": "monitor_waits"},
-                )  # fmt: skip
-            told = problem
-            ending.wait(_AGAIN_SECONDS)
+                    "cannot serve health and metrics on %s port %d: %s; processing continues, retrying every %g s",
+                    host,
+                    port,
+                    problem,
+                    _BIND_RETRY_SECONDS,
+                    extra={"action": "monitor_waits"},
+                )
+            logged_problem = problem
+            stop.wait(_BIND_RETRY_SECONDS)
             continue
         with server:
-            _log.info("health is served at %s port %d", host, server.port, extra={"action": "monitor_started"})
+            _log.info("health endpoint listening on %s port %d", host, server.port, extra={"action": "monitor_started"})
             server.timeout = 0.5
-            while not ending.is_set() and not server.is_lost:
+            while not stop.is_set() and not server.socket_lost:
                 server.handle_request()
 
 
 #: Errors from accept() when the socket was closed or its descriptor reused.
-_NOT_OURS: Final = (errno.EBADF, errno.ENOTSOCK, errno.EINVAL, errno.EOPNOTSUPP)
+_SOCKET_LOST_ERRORS: Final = (errno.EBADF, errno.ENOTSOCK, errno.EINVAL, errno.EOPNOTSUPP)
 _listening: Final = weakref.WeakSet["EndpointServer"]()
 
 
-def _disown() -> None:
+def _close_inherited_sockets() -> None:
     """Close listening sockets in a forked child, which could outlive the parent and keep the port bound."""
     for server in list(_listening):
         server.socket.close()
 
 
-os.register_at_fork(after_in_child=_disown)
+os.register_at_fork(after_in_child=_close_inherited_sockets)
 
 
 class EndpointServer(ThreadingTCPServer):
     """Listens on construction. Port 0 selects a free port.
 
     Attributes:
-        is_lost: The socket was closed externally, e.g. by a handler that closes all file descriptors.
+        socket_lost: The socket was closed externally, e.g. by a handler that closes all file descriptors.
 
     Raises:
         OSError: The address cannot be bound.
@@ -132,12 +141,12 @@ class EndpointServer(ThreadingTCPServer):
         try:
             family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         except UnicodeError:
-            raise OSError("that cannot be the name of a host") from None
+            raise OSError("invalid host name") from None
         self.address_family = family
-        self.health, self.metrics, self.is_lost = health, metrics, False
-        self._open: dict[int, socket.socket] = {}
-        self._opening = threading.Lock()
-        super().__init__((str(address[0]), int(address[1])), _Answer)
+        self.health, self.metrics, self.socket_lost = health, metrics, False
+        self._connections: dict[int, socket.socket] = {}
+        self._lock = threading.Lock()
+        super().__init__((str(address[0]), int(address[1])), _RequestHandler)
         _listening.add(self)
 
     @property
@@ -151,69 +160,69 @@ class EndpointServer(ThreadingTCPServer):
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):  # the connection stays queued: avoid a busy loop
                 time.sleep(0.1)
-            elif error.errno in _NOT_OURS:
-                self.is_lost = True
+            elif error.errno in _SOCKET_LOST_ERRORS:
+                self.socket_lost = True
                 self.socket.detach()  # the descriptor may now belong to another file, so do not close it
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        with self._opening:
-            if len(self._open) >= _CONNECTIONS:
-                oldest = self._open.pop(next(iter(self._open)))
+        with self._lock:
+            if len(self._connections) >= _MAX_CONNECTIONS:
+                oldest = self._connections.pop(next(iter(self._connections)))
                 with suppress(OSError):
                     oldest.shutdown(socket.SHUT_RDWR)  # its thread reads EOF
-            self._open[id(request)] = request
+            self._connections[id(request)] = request
         super().process_request(request, client_address)
 
     def shutdown_request(self, request: Any) -> None:
-        with self._opening:
-            self._open.pop(id(request), None)
+        with self._lock:
+            self._connections.pop(id(request), None)
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        _log.debug("a request was not answered", exc_info=True)
+        _log.debug("HTTP request failed", exc_info=True)
 
 
-class _Beginning:
+class _LimitedReader:
     """Truncates a request after `size` bytes. Otherwise each connection could buffer 100 headers of 64 kB."""
 
-    def __init__(self, sent: BufferedIOBase, size: int) -> None:
-        self._sent, self._left = sent, size
+    def __init__(self, stream: BufferedIOBase, size: int) -> None:
+        self._stream, self._remaining = stream, size
 
-    def readline(self, most: int) -> bytes:
-        line = self._sent.readline(min(most, self._left))
-        self._left -= len(line)
+    def readline(self, limit: int) -> bytes:
+        line = self._stream.readline(min(limit, self._remaining))
+        self._remaining -= len(line)
         return line
 
     def close(self) -> None:
-        self._sent.close()
+        self._stream.close()
 
 
-class _Answer(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     """Handles one request. Uses HTTP/1.0, so the connection closes afterwards."""
 
     server: EndpointServer
-    timeout = _CLIENT_SECONDS
+    timeout = _CLIENT_TIMEOUT_SECONDS
     server_version, sys_version = "outbox", ""
 
     def setup(self) -> None:
         super().setup()
-        self.rfile = _Beginning(self.rfile, _REQUEST_BYTES)  # type: ignore[assignment]  # duck-typed reader
+        self.rfile = _LimitedReader(self.rfile, _MAX_REQUEST_BYTES)  # type: ignore[assignment]  # duck-typed reader
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
         if path in ("/livez", "/readyz"):
             loops = self.server.health.loops()
             failing = ("stands still",) if path == "/livez" else ("stands still", "waits")
-            well = all(loop.status not in failing for loop in loops)
-            shown = [asdict(loop) | {"seconds": round(loop.seconds, 1)} for loop in loops]
-            found = {"status": "ok" if well else "failing", "loops": shown}
-            status = HTTPStatus.OK if well else HTTPStatus.SERVICE_UNAVAILABLE
-            self._send(status, json.dumps(found).encode() + b"\n", "application/json")
+            healthy = all(loop.status not in failing for loop in loops)
+            details = [asdict(loop) | {"seconds": round(loop.seconds, 1)} for loop in loops]
+            body = {"status": "ok" if healthy else "failing", "loops": details}
+            status = HTTPStatus.OK if healthy else HTTPStatus.SERVICE_UNAVAILABLE
+            self._send(status, json.dumps(body).encode() + b"\n", "application/json")
         elif path == "/metrics" and self.server.metrics:
             self._send(HTTPStatus.OK, *self.server.metrics.render(self.headers.get("Accept")))
         else:
-            text = _NO_METRICS if path == "/metrics" else "there are /livez, /readyz and /metrics\n"
+            text = _NO_METRICS if path == "/metrics" else "not found; use /livez, /readyz or /metrics\n"
             self._send(HTTPStatus.NOT_FOUND, text.encode(), "text/plain; charset=utf-8")
 
     do_HEAD = do_GET

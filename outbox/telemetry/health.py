@@ -18,16 +18,18 @@ from typing import Final, Literal
 from outbox.errors import StaleRelay, TransportError
 
 #: Size of a heartbeat record.
-PULSE_BYTES: Final = 512
-#: Field offsets: four `time.monotonic` timestamps, a flag and two length-prefixed strings.
-_PROGRESS, _TRIED, _SINCE, _UNTIL, _STOPS, _WAITS, _AT = 0, 8, 16, 24, 32, 33, 272
+HEARTBEAT_BYTES: Final = 512
+#: Offsets of the `time.monotonic` timestamps.
+_PROGRESS, _LAST_FAILURE, _OPERATION_START, _OPERATION_DEADLINE = 0, 8, 16, 24
+#: Offsets of a flag and two length-prefixed strings.
+_STOPPING, _FAILURE_REASON, _OPERATION = 32, 33, 272
 _TEXT_BYTES: Final = 230
 
-Status = Literal["ok", "waits", "stands still"]
+LoopStatus = Literal["ok", "waits", "stands still"]
 
 
 @dataclass(frozen=True, slots=True)
-class Loop:
+class LoopHealth:
     """The health of one loop.
 
     Attributes:
@@ -39,7 +41,7 @@ class Loop:
     """
 
     name: str
-    status: Status
+    status: LoopStatus
     seconds: float
     why: str
 
@@ -48,98 +50,115 @@ class Heartbeat:
     """The heartbeat of one loop.
 
     Args:
-        memory: A buffer of `PULSE_BYTES`, zeroed or left by a previous loop. Defaults to a private buffer.
+        memory: A buffer of `HEARTBEAT_BYTES`, zeroed or left by a previous loop. Defaults to a private buffer.
     """
 
     def __init__(self, memory: memoryview | None = None) -> None:
-        self._memory = memoryview(bytearray(PULSE_BYTES)) if memory is None else memory
+        self._memory = memoryview(bytearray(HEARTBEAT_BYTES)) if memory is None else memory
 
     # --- writing ---
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start tracking progress. A replacement loop inherits its predecessor's last progress time."""
-        self._memory[_STOPS] = 0
-        self.out()
-        if not self._time(_PROGRESS):
-            self.step()
+        self._memory[_STOPPING] = 0
+        self.exit_operation()
+        if not self._timestamp(_PROGRESS):
+            self.record_progress()
 
-    def beat(self) -> None:
+    def record_success(self) -> None:
         """Record a successful iteration and clear the waiting state."""
-        self.step()
-        self._memory[_WAITS] = 0
+        self.record_progress()
+        self._memory[_FAILURE_REASON] = 0
 
-    def step(self) -> None:
+    def record_progress(self) -> None:
         """Record progress within an iteration."""
         struct.pack_into("d", self._memory, _PROGRESS, time.monotonic())
 
-    def waits(self, why: str) -> None:
-        """Record a failed attempt that will be retried. Call after every attempt until the next `beat`."""
-        struct.pack_into("d", self._memory, _TRIED, time.monotonic())
-        self._write(_WAITS, why)
+    def record_failure(self, reason: str) -> None:
+        """Record a failed attempt that will be retried. Call after every attempt until the next `record_success`."""
+        struct.pack_into("d", self._memory, _LAST_FAILURE, time.monotonic())
+        self._write(_FAILURE_REASON, reason)
 
-    def into(self, what: str, may_take_seconds: float) -> None:
-        """Enter an operation that may run for `may_take_seconds` or the stall timeout, whichever is longer."""
+    def enter_operation(self, operation: str, timeout_seconds: float) -> None:
+        """Enter an operation that may run for `timeout_seconds` or the stall timeout, whichever is longer."""
         now = time.monotonic()
-        struct.pack_into("dd", self._memory, _SINCE, now, now + may_take_seconds)
-        self._write(_AT, what)
+        struct.pack_into("dd", self._memory, _OPERATION_START, now, now + timeout_seconds)
+        self._write(_OPERATION, operation)
 
-    def out(self) -> None:
-        """Leave the operation entered with `into`."""
-        self._memory[_AT] = 0
-        struct.pack_into("d", self._memory, _UNTIL, 0.0)
+    def exit_operation(self) -> None:
+        """Leave the operation entered with `enter_operation`."""
+        self._memory[_OPERATION] = 0
+        struct.pack_into("d", self._memory, _OPERATION_DEADLINE, 0.0)
 
-    def stops(self) -> None:
+    def record_shutdown(self) -> None:
         """Record a shutdown request. Safe in a signal handler."""
-        self._memory[_STOPS] = 1
+        self._memory[_STOPPING] = 1
 
     # --- reading ---
 
-    def look(self, name: str, standstill_seconds: float) -> Loop:
+    def check(self, name: str, standstill_seconds: float) -> LoopHealth:
         """Return the loop's health, using `standstill_seconds` as the stall timeout."""
-        now, progress, waits = time.monotonic(), self._time(_PROGRESS), self._read(_WAITS)
+        now, progress, waiting_for = time.monotonic(), self._timestamp(_PROGRESS), self._read(_FAILURE_REASON)
         if not progress:
-            return Loop(name, "waits", 0.0, "it has not begun yet")
+            return LoopHealth(name, "waits", 0.0, "not started yet")
         seconds = max(0.0, now - progress)
-        if self._memory[_STOPS]:  # the requester is responsible for the shutdown deadline
-            return Loop(name, "waits", seconds, "it was asked to stop")
-        at = f"in {what} for {now - self._time(_SINCE):.0f} s" if (what := self._read(_AT)) else ""
-        if now > max(max(progress, self._time(_TRIED)) + standstill_seconds, self._time(_UNTIL)):
-            return Loop(name, "stands still", seconds, at or waits or "a server has not answered, or holds a lock")
-        return Loop(name, "waits" if waits else "ok", seconds, waits or at)
+        if self._memory[_STOPPING]:  # the requester is responsible for the shutdown deadline
+            return LoopHealth(name, "waits", seconds, "shutting down")
+        operation = self._read(_OPERATION)
+        activity = f"in {operation} for {now - self._timestamp(_OPERATION_START):.0f} s" if operation else ""
+        last_heartbeat = max(progress, self._timestamp(_LAST_FAILURE))
+        if now > max(last_heartbeat + standstill_seconds, self._timestamp(_OPERATION_DEADLINE)):
+            return LoopHealth(
+                name, "stands still", seconds, activity or waiting_for or "waiting for a server response or a lock"
+            )
+        return LoopHealth(name, "waits" if waiting_for else "ok", seconds, waiting_for or activity)
 
-    def _time(self, part: int) -> float:
-        return float(struct.unpack_from("d", self._memory, part)[0])
+    begin = start  # TRANSITION: use start
+    beat = record_success  # TRANSITION: use record_success
+    step = record_progress  # TRANSITION: use record_progress
+    waits = record_failure  # TRANSITION: use record_failure
+    into = enter_operation  # TRANSITION: use enter_operation
+    out = exit_operation  # TRANSITION: use exit_operation
+    stops = record_shutdown  # TRANSITION: use record_shutdown
+    look = check  # TRANSITION: use check
 
-    def _write(self, part: int, text: str) -> None:
-        written = text.encode()[:_TEXT_BYTES]
-        self._memory[part] = 0
-        self._memory[part + 1 : part + 1 + len(written)] = written
-        self._memory[part] = len(written)
+    def _timestamp(self, offset: int) -> float:
+        return float(struct.unpack_from("d", self._memory, offset)[0])
 
-    def _read(self, part: int) -> str:
-        return bytes(self._memory[part + 1 : part + 1 + self._memory[part]]).decode(errors="replace")
+    def _write(self, offset: int, text: str) -> None:
+        encoded = text.encode()[:_TEXT_BYTES]
+        self._memory[offset] = 0
+        self._memory[offset + 1 : offset + 1 + len(encoded)] = encoded
+        self._memory[offset] = len(encoded)
+
+    def _read(self, offset: int) -> str:
+        return bytes(self._memory[offset + 1 : offset + 1 + self._memory[offset]]).decode(errors="replace")
 
 
 class Health:
     """The health of all loops of one command.
 
     Args:
-        pulses: Heartbeats by loop name.
+        heartbeats: Heartbeats by loop name.
         standstill_seconds: Time without a heartbeat after which a loop is stalled.
     """
 
-    def __init__(self, pulses: Mapping[str, Heartbeat], standstill_seconds: float) -> None:
-        self._pulses, self._standstill_seconds = pulses, standstill_seconds
+    def __init__(self, heartbeats: Mapping[str, Heartbeat], standstill_seconds: float) -> None:
+        self._heartbeats, self._standstill_seconds = heartbeats, standstill_seconds
 
-    def loops(self) -> list[Loop]:
+    def loops(self) -> list[LoopHealth]:
         """Return the current health of each loop."""
-        return [pulse.look(name, self._standstill_seconds) for name, pulse in self._pulses.items()]
+        return [heartbeat.check(name, self._standstill_seconds) for name, heartbeat in self._heartbeats.items()]
 
 
-def reason(error: BaseException) -> str:
+def outage_reason(error: BaseException) -> str:
     """Describe why a loop is waiting after this error. Addresses and data are left to the log."""
     if isinstance(error, TransportError):
-        return f"Redis is away or refuses: {error.code}"
+        return f"Redis is unavailable or rejected a command: {error.code}"
     if isinstance(error, StaleRelay):
-        return f"stream {error.stream} belongs to a later epoch than this database"
-    return "PostgreSQL is away or refuses"
+        return f"stream {error.stream} has a newer epoch than this database"
+    return "PostgreSQL is unavailable or rejected a statement"
+
+
+PULSE_BYTES = HEARTBEAT_BYTES  # TRANSITION: use HEARTBEAT_BYTES
+reason = outage_reason  # TRANSITION: use outage_reason

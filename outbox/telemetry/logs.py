@@ -6,6 +6,7 @@ import enum
 import fcntl
 import json
 import logging
+import math
 import os
 import sys
 import tempfile
@@ -34,11 +35,11 @@ class LogFormat(enum.StrEnum):
 
 
 #: Standard record attributes. Any others were passed as ``extra``.
-_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
 #: Characters kept at each end of a traceback. An error may quote an entire payload on every attempt.
-_KEPT: Final = 10_000
+_RETAINED_CHARACTERS: Final = 10_000
 
 
 class PlainFormatter(logging.Formatter):
@@ -48,7 +49,7 @@ class PlainFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        return "\n  ".join(map(plain, _shortened(redact(super().format(record))).split("\n")))
+        return "\n  ".join(map(plain, _truncate(redact(super().format(record))).split("\n")))
 
 
 class TextFormatter(PlainFormatter):
@@ -77,39 +78,41 @@ class JsonFormatter(logging.Formatter):
         }
         line = {
             **line,
-            **{name: value for name, value in vars(record).items() if name not in _ATTRIBUTES | line.keys()},
+            **{name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES | line.keys()},
         }
         if record.exc_info:
-            line["exception"] = _shortened(redact(self.formatException(record.exc_info)))
+            line["exception"] = _truncate(redact(self.formatException(record.exc_info)))
         if record.stack_info:
             line["stack"] = self.formatStack(record.stack_info)
-        return json.dumps(_plain(line), ensure_ascii=False)
+        return json.dumps(_to_json(line), ensure_ascii=False)
 
 
-def _shortened(text: str) -> str:
+def _truncate(text: str) -> str:
     """Cut the middle out of a long text. Redact first, or part of a password could remain."""
-    left_out = len(text) - 2 * _KEPT
-    return text if left_out <= 0 else f"{text[:_KEPT]}\n[{left_out:,} characters left out]\n{text[-_KEPT:]}"
+    omitted = len(text) - 2 * _RETAINED_CHARACTERS
+    if omitted <= 0:
+        return text
+    return f"{text[:_RETAINED_CHARACTERS]}\n[{omitted:,} characters omitted]\n{text[-_RETAINED_CHARACTERS:]}"
 
 
-def _plain(value: object) -> object:
+def _to_json(value: object) -> object:
     """Convert a value to JSON types, falling back to its string form."""
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, Mapping):
-        return {redact(str(name)): _plain(item) for name, item in value.items()}
+        return {redact(str(name)): _to_json(item) for name, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_plain(item) for item in value]
-    if isinstance(value, float) and value - value == 0:  # neither infinite nor NaN
+        return [_to_json(item) for item in value]
+    if isinstance(value, float) and math.isfinite(value):
         return value
     return redact(str(value)).encode(errors="backslashreplace").decode()
 
 
 #: Maximum wait for the inter-process log lock.
-_TURN_SECONDS: Final = 2.0
+_LOCK_TIMEOUT_SECONDS: Final = 2.0
 
 
-class _InTurn(logging.StreamHandler[TextIO]):
+class _ProcessSafeHandler(logging.StreamHandler[TextIO]):
     """Serializes writes across processes, because long lines interleave when the reader is slow.
 
     The operating system releases the lock if its holder exits.
@@ -117,43 +120,49 @@ class _InTurn(logging.StreamHandler[TextIO]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._patience_seconds = _TURN_SECONDS
+        self._timeout_seconds = _LOCK_TIMEOUT_SECONDS
         if sys.platform == "linux":  # a container may have no writable file system
-            self._turn: int | IO[bytes] = os.memfd_create("log")
+            self._lock_file: int | IO[bytes] = os.memfd_create("log")
         else:
-            self._turn = tempfile.TemporaryFile()  # noqa: SIM115 - it is open for as long as we log
+            self._lock_file = tempfile.TemporaryFile()  # noqa: SIM115 - open for the handler's lifetime
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._take_turn()
+        self._acquire_file_lock()
         try:
             super().emit(record)
         finally:
             with suppress(OSError):
-                fcntl.lockf(self._turn, fcntl.LOCK_UN)
+                fcntl.lockf(self._lock_file, fcntl.LOCK_UN)
 
-    def _take_turn(self) -> None:
+    def _acquire_file_lock(self) -> None:
         """Try to acquire the lock. Interleaved lines are preferable to a stall or a crash.
 
         A frozen process may hold the lock, or an event handler may have closed its file descriptor.
         """
-        until = time.monotonic() + self._patience_seconds
+        deadline = time.monotonic() + self._timeout_seconds
         while True:
             try:
-                fcntl.lockf(self._turn, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.lockf(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                if time.monotonic() < until:
+                if time.monotonic() < deadline:
                     time.sleep(0.001)
                     continue
-                self._patience_seconds = 0.0
+                self._timeout_seconds = 0.0
             except OSError:
                 pass
             else:
-                self._patience_seconds = _TURN_SECONDS
+                self._timeout_seconds = _LOCK_TIMEOUT_SECONDS
             return
 
 
 def configure_logging(
-    level: str, form: LogFormat = LogFormat.TEXT, *, processes: int = 1, threads: int = 1, again: bool = False
+    level: str,
+    log_format: LogFormat = LogFormat.TEXT,
+    *,
+    processes: int = 1,
+    threads: int = 1,
+    force: bool = False,
+    again: bool = False,  # TRANSITION: use force
 ) -> None:
     """Log to standard error, one line per record.
 
@@ -161,7 +170,7 @@ def configure_logging(
         level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``.
         processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
             identify the writer.
-        again: Replace the existing configuration.
+        force: Replace the existing configuration.
 
     Raises:
         typer.BadParameter: The level is unknown.
@@ -169,11 +178,11 @@ def configure_logging(
     numeric = logging.getLevelNamesMapping().get(level.upper())
     if numeric is None:
         raise typer.BadParameter("must be debug, info, warning or error", param_hint="--log-level")
-    who = ("[%(process)d] " if processes > 1 else "") + ("[%(threadName)s] " if threads > 1 else "")
-    handler = _InTurn() if processes > 1 else logging.StreamHandler()
-    text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {who}%(message)s")
-    handler.setFormatter(JsonFormatter() if form is LogFormat.JSON else text)
-    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=again)
+    writer = ("[%(process)d] " if processes > 1 else "") + ("[%(threadName)s] " if threads > 1 else "")
+    handler = _ProcessSafeHandler() if processes > 1 else logging.StreamHandler()
+    text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {writer}%(message)s")
+    handler.setFormatter(JsonFormatter() if log_format is LogFormat.JSON else text)
+    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=force or again)
     for name in ("outbox", "consumer"):
         logging.getLogger(name).setLevel(numeric)
     # The pool logs a long traceback for a lost connection, which is already reported in one line.
@@ -188,29 +197,32 @@ def print_error(text: str) -> None:
         sys.stderr.write(f"error: {redact(' '.join(text.split()))}\n")
 
 
-def print_exception(error: BaseException, what: str = "") -> None:
+def print_exception(error: BaseException, heading: str = "") -> None:
     """Print an uncaught exception's traceback with passwords redacted, as JSON if that is the log format.
 
     Args:
-        what: A line to print before the traceback.
+        heading: A line to print before the traceback.
     """
     if _is_json():
-        _log.critical("%s", what or "an error that nobody has caught", exc_info=error, extra={"action": "crashed"})
+        _log.critical("%s", heading or "uncaught exception", exc_info=error, extra={"action": "crashed"})
     else:
-        sys.stderr.write(redact((what and f"{what}:\n") + "".join(traceback.format_exception(error))))
+        sys.stderr.write(redact((heading and f"{heading}:\n") + "".join(traceback.format_exception(error))))
 
 
 def _is_json() -> bool:
     return any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers)
 
 
-def guard_standard_error() -> None:
+def redact_standard_error() -> None:
     """Redact passwords from uncaught thread exceptions and from records emitted without logging configured."""
 
-    def thread_ended(ended: threading.ExceptHookArgs) -> None:
-        if ended.exc_value is not None and ended.exc_type is not SystemExit:
-            print_exception(ended.exc_value, f"Exception in thread {ended.thread.name if ended.thread else None}")
+    def report_thread_exception(failure: threading.ExceptHookArgs) -> None:
+        if failure.exc_value is not None and failure.exc_type is not SystemExit:
+            print_exception(failure.exc_value, f"Exception in thread {failure.thread.name if failure.thread else None}")
 
-    threading.excepthook = thread_ended
+    threading.excepthook = report_thread_exception
     if logging.lastResort:
         logging.lastResort.setFormatter(PlainFormatter())
+
+
+guard_standard_error = redact_standard_error  # TRANSITION: use redact_standard_error

@@ -37,8 +37,8 @@ class Durations:
     def of(cls, seconds: Iterable[float]) -> Self:
         """Build a histogram from individual durations."""
         ordered = sorted(seconds)
-        places = [0, *(bisect_right(ordered, limit) for limit in LIMITS_SECONDS), len(ordered)]
-        return cls(tuple(after - before for before, after in pairwise(places)), sum(ordered))
+        boundaries = [0, *(bisect_right(ordered, limit) for limit in LIMITS_SECONDS), len(ordered)]
+        return cls(tuple(after - before for before, after in pairwise(boundaries)), sum(ordered))
 
     def __add__(self, other: Durations) -> Durations:
         return Durations(tuple(map(add, self.within, other.within)), self.seconds + other.seconds)
@@ -200,6 +200,8 @@ def guarded(observer: Observer | None) -> Observer:
         except Exception:
             if time.monotonic() >= muted_until:
                 muted_until = time.monotonic() + 60
-                _log.exception("observer failed", extra={"action": "observer_failed"})
+                _log.exception(
+                    "the observer raised an exception; processing continues", extra={"action": "observer_failed"}
+                )
 
     return observe

@@ -11,56 +11,62 @@ from dataclasses import dataclass
 from typing import Final
 
 #: The grouping key. Its names must come from code, not from data.
-Kind = tuple[str, str]
+RepeatKey = tuple[str, str]
 
 #: The summary interval, and the idle time after which a count resets.
 SECONDS: Final = 60.0
-#: Maximum distinct kinds. Further kinds share one counter.
-_MOST: Final = 1000
-_OTHERS: Final = ("others", "of many kinds")
+#: Maximum distinct keys. Further keys share one counter.
+_MAX_KEYS: Final = 1000
+_OVERFLOW_KEY: Final = ("other", "various errors")
 
 
 @dataclass(slots=True)
-class _Run:
-    until: float  # end of the current interval
-    number: int = 0
-    before: int = 0  # count at the start of the interval
-    last: str = ""
+class _Occurrences:
+    interval_end: float
+    count: int = 0
+    previous_count: int = 0  # count at the start of the interval
+    last_detail: str = ""
 
 
 class RepeatLimiter:
-    """Counts occurrences by kind, resetting after an idle minute.
+    """Counts occurrences by key, resetting after an idle minute.
 
     Args:
-        few: Number of occurrences logged individually.
+        limit: Number of occurrences logged individually.
         clock: Returns seconds.
     """
 
-    def __init__(self, few: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._few, self._clock = few, clock
-        self._runs: dict[Kind, _Run] = {}
+    def __init__(self, limit: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._limit, self._clock = limit, clock
+        self._occurrences: dict[RepeatKey, _Occurrences] = {}
 
-    def meet(self, kind: Kind, what: str = "") -> int:
-        """Count an occurrence and return its 1-based ordinal. `more` reports those beyond `few`."""
-        if kind not in self._runs and len(self._runs) >= _MOST:
-            kind = _OTHERS
-        run = self._runs.setdefault(kind, _Run(self._clock() + SECONDS))
-        run.number, run.last = run.number + 1, what
-        return run.number
+    def record(self, key: RepeatKey, detail: str = "") -> int:
+        """Count an occurrence and return its 1-based ordinal. `take_summaries` reports those beyond `limit`."""
+        if key not in self._occurrences and len(self._occurrences) >= _MAX_KEYS:
+            key = _OVERFLOW_KEY
+        occurrences = self._occurrences.setdefault(key, _Occurrences(self._clock() + SECONDS))
+        occurrences.count, occurrences.last_detail = occurrences.count + 1, detail
+        return occurrences.count
 
-    def more(self, at_once: bool = False) -> list[tuple[Kind, int, str]]:
-        """Return (kind, suppressed count, last detail) for each kind whose interval has ended.
+    def take_summaries(self, flush: bool = False) -> list[tuple[RepeatKey, int, str]]:
+        """Return (key, suppressed count, last detail) for each key whose interval has ended.
 
         Args:
-            at_once: Include unfinished intervals, for the final call.
+            flush: Include unfinished intervals, for the final call.
         """
-        now, found = self._clock(), []
-        for kind, run in list(self._runs.items()):
-            if now < run.until and not at_once:
+        now, summaries = self._clock(), []
+        for key, occurrences in list(self._occurrences.items()):
+            if now < occurrences.interval_end and not flush:
                 continue
-            if (untold := run.number - max(run.before, self._few)) > 0:
-                found.append((kind, int(untold), run.last))
-            if run.number == run.before:
-                del self._runs[kind]
-            run.before, run.until = run.number, now + SECONDS
-        return found
+            if (suppressed := occurrences.count - max(occurrences.previous_count, self._limit)) > 0:
+                summaries.append((key, int(suppressed), occurrences.last_detail))
+            if occurrences.count == occurrences.previous_count:
+                del self._occurrences[key]
+            occurrences.previous_count, occurrences.interval_end = occurrences.count, now + SECONDS
+        return summaries
+
+    meet = record  # TRANSITION: use record
+    more = take_summaries  # TRANSITION: use take_summaries
+
+
+Kind = RepeatKey  # TRANSITION: use RepeatKey

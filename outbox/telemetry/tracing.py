@@ -13,7 +13,8 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache, partial, wraps
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -39,33 +40,28 @@ _MUTED_SECONDS = 60.0
 _muted_until = 0.0
 
 
-class _harmless:
-    """Suppresses exceptions, logging at most one per minute.
-
-    A class, because a generator-based context manager would cost more per event than the span lookup.
-    """
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        global _muted_until
-        if isinstance(error, Exception) and time.monotonic() >= _muted_until:
+@contextmanager
+def _suppress_errors() -> Iterator[None]:
+    """Suppress exceptions, logging at most one per minute."""
+    global _muted_until
+    try:
+        yield
+    except Exception:
+        if time.monotonic() >= _muted_until:
             _muted_until = time.monotonic() + _MUTED_SECONDS
-            _log.warning("tracing failed, the work goes on", exc_info=error, extra={"action": "tracing_failed"})
-        return isinstance(error, Exception)
+            _log.warning("tracing failed; processing continues", exc_info=True, extra={"action": "tracing_failed"})
 
 
 # --- the context of an event -----------------------------------------------------------------------------------------
 
 
-def current() -> dict[str, str]:
+def current_headers() -> dict[str, str]:
     """Return the trace headers of the current span, or an empty dictionary without one."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return {}
     headers: dict[str, str] = {}
-    with _harmless():
+    with _suppress_errors():
         if trace.get_current_span().get_span_context().is_valid:
             from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -75,7 +71,7 @@ def current() -> dict[str, str]:
     return headers
 
 
-def joined(headers: Mapping[str, str], context: Mapping[str, str]) -> Mapping[str, str]:
+def merge_headers(headers: Mapping[str, str], context: Mapping[str, str]) -> Mapping[str, str]:
     """Add `context` to an event's headers, within the header limit. An existing trace context is preserved."""
     if not context or not headers.keys().isdisjoint((TRACEPARENT, TRACESTATE)):
         return headers
@@ -90,17 +86,17 @@ def is_traced() -> bool:
     return _tracer() is not None
 
 
-class handling:
+class HandlerSpan:
     """A span around a handler call. It is the parent of the handler's own spans and of the events that it records.
 
     A class, because `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
 
     Args:
-        described: Formats an error for the span as its class, a colon and a message.
+        describe_error: Formats an error for the span as its class, a colon and a message.
     """
 
-    def __init__(self, consumer: str, events: Sequence[Envelope], described: Callable[[Any], str]) -> None:
-        self._consumer, self._events, self._described = consumer, events, described
+    def __init__(self, consumer: str, events: Sequence[Envelope], describe_error: Callable[[Any], str]) -> None:
+        self._consumer, self._events, self._describe_error = consumer, events, describe_error
         self._span: Span | None = None
         self._detach: Callable[[], None] = lambda: None
 
@@ -108,20 +104,20 @@ class handling:
         tracer, events = _tracer(), self._events
         if tracer is None:
             return
-        with _harmless():
+        with _suppress_errors():
             from opentelemetry import context
             from opentelemetry.trace import SpanKind, set_span_in_context
 
             ids = [str(event.id) for event in events]
             contexts = [(event.headers.get(TRACEPARENT), event.headers.get(TRACESTATE)) for event in events]
             group = {"messaging.consumer.group.name": self._consumer}
-            self._span = _begin(tracer, SpanKind.CONSUMER, events[0].topic, ids, contexts, group)
+            self._span = _start_span(tracer, SpanKind.CONSUMER, events[0].topic, ids, contexts, group)
             self._detach = partial(context.detach, context.attach(set_span_in_context(self._span)))
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if error is not None:
-            _failed(self._span, partial(self._described, error))
-        with _harmless():
+            _mark_failed(self._span, partial(self._describe_error, error))
+        with _suppress_errors():
             self._detach()
             if self._span is not None:
                 self._span.end()
@@ -131,33 +127,33 @@ _Publish = TypeVar("_Publish", bound=Callable[..., Any])
 
 
 def traced(publish: _Publish) -> _Publish:
-    """`outbox.transport.Transport.publish` with a span for each part that has events."""
+    """Wrap `outbox.transport.Transport.publish` with a span for each part that has events."""
 
     @wraps(publish)
-    def publishing(transport: Any, parts: Sequence[Any]) -> Any:
+    def traced_publish(transport: Any, parts: Sequence[Any]) -> Any:
         tracer = _tracer()
         if tracer is None:
             return publish(transport, parts)
         spans: list[Span | None] = []
-        with _harmless():
-            spans += [_publishing(tracer, part.stream, part.runs) for part in parts]
+        with _suppress_errors():
+            spans += [_start_publish_span(tracer, part.stream, part.runs) for part in parts]
         try:
-            answers = publish(transport, parts)
+            results = publish(transport, parts)
         except BaseException as error:
             for span in spans:
-                _failed(span, partial(_said, error))
+                _mark_failed(span, partial(_describe_publish_error, error))
             raise
         else:
-            for span, answer in zip(spans, answers, strict=False):
-                if isinstance(answer, Exception):
-                    _failed(span, partial(_said, answer))
-            return answers
+            for span, result in zip(spans, results, strict=False):
+                if isinstance(result, Exception):
+                    _mark_failed(span, partial(_describe_publish_error, result))
+            return results
         finally:
             for span in filter(None, spans):
-                with _harmless():
+                with _suppress_errors():
                     span.end()
 
-    return publishing  # type: ignore[return-value]  # same signature
+    return traced_publish  # type: ignore[return-value]  # same signature
 
 
 def flush() -> None:
@@ -165,14 +161,14 @@ def flush() -> None:
     if _tracer() is None:
         return
 
-    def work() -> None:
-        with _harmless():
+    def export() -> None:
+        with _suppress_errors():
             from opentelemetry.trace import get_tracer_provider
 
             if force_flush := getattr(get_tracer_provider(), "force_flush", None):
                 force_flush(int(_FLUSH_SECONDS * 1000))
 
-    thread = threading.Thread(target=work, name="last spans", daemon=True)
+    thread = threading.Thread(target=export, name="span-flush", daemon=True)
     thread.start()
     thread.join(_FLUSH_SECONDS)
 
@@ -182,20 +178,20 @@ def _tracer() -> Tracer | None:
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return None
-    with _harmless():
+    with _suppress_errors():
         provider = trace.get_tracer_provider()
         if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
-            return _tracer_of(provider)
+            return _cached_tracer(provider)
     return None
 
 
 @lru_cache(maxsize=1)
-def _tracer_of(provider: Any) -> Tracer:
+def _cached_tracer(provider: Any) -> Tracer:
     tracer: Tracer = provider.get_tracer("outbox-consumer")
     return tracer
 
 
-def _publishing(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Span | None:
+def _start_publish_span(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Span | None:
     from opentelemetry.trace import SpanKind
 
     columns = [dict(zip(run.names, run.columns, strict=True)) for run in runs if len(run)]
@@ -206,19 +202,24 @@ def _publishing(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Span | None
         absent = [None] * len(run["id"])
         contexts += zip(run.get(TRACEPARENT, absent), run.get(TRACESTATE, absent), strict=True)
     topic, _, lane = stream.partition(":")
-    more = {"messaging.destination.partition.id": lane} if lane else {}
-    return _begin(
-        tracer, SpanKind.CLIENT, topic, [event_id for run in columns for event_id in run["id"]], contexts, more
+    extra_attributes = {"messaging.destination.partition.id": lane} if lane else {}
+    return _start_span(
+        tracer,
+        SpanKind.CLIENT,
+        topic,
+        [event_id for run in columns for event_id in run["id"]],
+        contexts,
+        extra_attributes,
     )
 
 
-def _begin(
+def _start_span(
     tracer: Tracer,
     kind: SpanKind,
     topic: str,
     ids: Sequence[str],
     contexts: Sequence[_Context],
-    more: Mapping[str, str],
+    extra_attributes: Mapping[str, str],
 ) -> Span:
     """Start a span linked to the events' contexts. A context shared by all is its parent, unless a span is active."""
     from opentelemetry.context import Context
@@ -227,7 +228,7 @@ def _begin(
 
     propagator, links, parent = TraceContextTextMapPropagator(), list[Link](), None
     distinct = dict.fromkeys(contexts)
-    for traceparent, tracestate in islice((each for each in distinct if each[0]), MAX_LINKS):
+    for traceparent, tracestate in islice((context for context in distinct if context[0]), MAX_LINKS):
         carrier = {TRACEPARENT: traceparent or "", TRACESTATE: tracestate or ""}
         producer = get_current_span(propagator.extract(carrier, Context()))
         if producer.get_span_context().is_valid:
@@ -241,20 +242,25 @@ def _begin(
         "messaging.operation.type": operation,
         "messaging.destination.name": topic,
         **({"messaging.message.id": ids[0]} if len(ids) == 1 else {"messaging.batch.message_count": len(ids)}),
-        **more,
+        **extra_attributes,
     }
     return tracer.start_span(f"{name} {topic}", parent, kind, attributes, links)
 
 
-def _said(error: BaseException) -> str:
+def _describe_publish_error(error: BaseException) -> str:
     return f"{getattr(error, 'code', None) or type(error).__name__}: {error}"
 
 
-def _failed(span: Span | None, described: Callable[[], str]) -> None:
-    with _harmless():
+def _mark_failed(span: Span | None, describe_error: Callable[[], str]) -> None:
+    with _suppress_errors():
         if span is not None:
             from opentelemetry.trace import Status, StatusCode
 
-            text = redact(described())
+            text = redact(describe_error())
             span.set_attribute("error.type", text.partition(":")[0])
             span.set_status(Status(StatusCode.ERROR, text))
+
+
+current = current_headers  # TRANSITION: use current_headers
+joined = merge_headers  # TRANSITION: use merge_headers
+handling = HandlerSpan  # TRANSITION: use HandlerSpan

@@ -1,42 +1,74 @@
-"""Test support: dashboard."""
+"""A dashboard test client and stub data sources."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import re
+import time
+import uuid
+from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
-import pytest
+from flask.testing import FlaskClient
+from werkzeug.test import TestResponse
 
-from consumer import Consumer, Reject
+from consumer.dashboard.app import create_app
+from consumer.dashboard.sources import Sources
 from consumer.ledger import Operations
-from outbox import Event, record
+from outbox.doctor import Finding
+from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.rates import StatusSnapshot
+from outbox.operations.trace import Newest, Trace
+from outbox.settings import DashboardSettings
+from outbox.store import OutboxRow
+from tests.support.probing import refusing_port
 
+ACTION_PATHS = ("/dead/wallet/requeue", "/dead/wallet/discard")
 TOKEN = "a-token-of-the-tests"
-#: Text that would become markup, or turn the rest of its line around.
-HOSTILE = "<script>alert('x')</script>\u202e\x1b[31m"
+#: Markup, a text direction override and a terminal escape sequence.
+UNSAFE_TEXT = "<script>alert('x')</script>\u202e\x1b[31m"
 
 
-@pytest.fixture
-def letters(database_url: str, outbox_run: Callable[..., Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Three dead letters of a consumer, numbers 1 to 3."""
-    wallet = Consumer("wallet", topics=["payments"])
-
-    @wallet.on("payment.received")
-    def refuse(event: Any, session: Any) -> None:
-        raise Reject(HOSTILE)
-
-    with psycopg.connect(database_url) as connection:
-        events = [
-            Event(topic="payments", type="payment.received", key=f"w{n}", payload={"secret": HOSTILE}) for n in range(3)
-        ]
-        record(connection, *events)
-        connection.commit()
-        outbox_run(wallet)
-        connection.autocommit = True
-        yield connection
+def failure_counts(connection: psycopg.Connection[Any]) -> dict[str, int]:
+    """Count the waiting events and dead letters of `wallet`."""
+    return {state: number for state, _, number, *_ in Operations("wallet").sums(connection)}
 
 
-def left(connection: psycopg.Connection[Any]) -> dict[str, int]:
-    """What waits, and what is dead."""
-    return {what: number for what, _, number, *_ in Operations("wallet").sums(connection)}
+def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
+    group = GroupStatus(UNSAFE_TEXT, 3, 75.0, 3, 0, None, 4, 75.0, 2.0, True, 1, 0, None)
+    stream = StreamStatus("payments", 5, 5, 0, None, 12, 0, None, None, None, [group])
+    status = Status(1, 1, 5, 0.2, None, {"payments": (7, 0.1)}, [stream], [])
+    return StatusSnapshot(time.monotonic(), Overview(status, [], FailureCounts({}, {}, {}), {}, 0.0), None)
+
+
+def empty_trace(id: uuid.UUID, payload: bool) -> Trace:
+    return Trace(id, datetime.now(UTC), "public")
+
+
+def events_by_key(key: str) -> Newest:
+    row = OutboxRow(uuid.UUID(int=7), 1, "1", "orders", UNSAFE_TEXT, key, 1, 2, None, datetime.now(UTC))
+    return Newest([row] if key == "9" else [])
+
+
+def client(database_url: str | None = None, redis_url: str | None = None, **options: Any) -> FlaskClient:
+    """Return a logged-out client. By default, the servers are unreachable and the status pages show stub data."""
+    sources = options.pop(
+        "sources", Sources(snapshot, list, lambda: [Finding("x", "ok", "passed")], empty_trace, events_by_key)
+    )
+    database_url = database_url or f"postgresql://127.0.0.1:{refusing_port()}/none"
+    settings = DashboardSettings(
+        database_url=database_url, redis_url=redis_url or f"redis://127.0.0.1:{refusing_port()}", **options
+    )
+    return create_app(settings, TOKEN, sources=sources).test_client()
+
+
+def csrf_field(page: TestResponse) -> dict[str, str]:
+    """Return the CSRF field of the page's first form."""
+    found = re.search(r'name="csrf_token" value="([^"]+)"', page.text)
+    assert found, page.text
+    return {"csrf_token": found[1]}
+
+
+def log_in(browser: FlaskClient) -> FlaskClient:
+    assert browser.get(f"/login?token={TOKEN}").status_code == 303
+    return browser

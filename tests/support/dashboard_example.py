@@ -1,4 +1,4 @@
-"""A shop on a busy day, always the same one: for the dashboard's pictures, and for tests of its pages in a browser."""
+"""Fixed example data for dashboard screenshots and browser tests."""
 
 from __future__ import annotations
 
@@ -10,26 +10,39 @@ from typing import Any
 
 import psycopg
 
-from consumer.dashboard.app import Sources
-from consumer.dashboard.looks import History
+from consumer.dashboard.cache import History
+from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
+from outbox.extension import FailureRecord, LedgerRow
 from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus, Status, StreamStatus
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import Newest, Trace
-from outbox.store import FailureRecord, LedgerRow, OutboxRow, SealedBatch
+from outbox.store import OutboxRow, SealedBatch
 from outbox.transport.base import QueueState
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
 EVENT = uuid.UUID("019ceca1-9d3c-7c21-8a40-5f1b2c3d4e5f")
 BATCH = 41_022
-#: What no relay has seen yet; a test may change it.
+#: Count and age of unsealed events by topic. Tests may change it.
 UNSEALED = {"payments": (38, 0.02), "customers": (4, 0.01)}
 
 
 def group(name: str, unacknowledged: int, age: float | None, *, dead: int = 0, waiting: int = 0) -> GroupStatus:
     return GroupStatus(
-        name, unacknowledged, age, unacknowledged, min(unacknowledged, 500), age, BATCH, 0.2, 0.1, True, dead, waiting, None
-    )  # fmt: skip
+        name,
+        unacknowledged,
+        age,
+        unacknowledged,
+        min(unacknowledged, 500),
+        age,
+        BATCH,
+        0.2,
+        0.1,
+        True,
+        dead,
+        waiting,
+        None,
+    )
 
 
 def status() -> Status:
@@ -37,32 +50,54 @@ def status() -> Status:
         return StreamStatus(name, BATCH, BATCH, 0, None, entries, 0, None, None, None, list(groups))
 
     return Status(
-        2, 1, BATCH, 0.31, None, dict(UNSEALED),
+        2,
+        1,
+        BATCH,
+        0.31,
+        None,
+        dict(UNSEALED),
         [
             stream("customers", 1_204, group("wallet", 6, 0.1), group("search-index", 0, None)),
             stream("invoices", 312, group("accounting-of-the-eastern-region", 0, None, waiting=2)),
             stream("payments", 18_650, group("wallet", 46, 0.1, dead=14, waiting=3), group("reports", 12_480, 264.0)),
         ],
         [],
-    )  # fmt: skip
+    )
 
 
 def queues() -> list[QueueStatus]:
     due = NOON + timedelta(hours=6)
     return [
-        QueueStatus("mail", "mailer", True, {"high": 2, "normal": 31, "low": 0}, 1.4, 120, due, 8, 0, 1, 0, {"completed": 1000}),
-        QueueStatus("receipts", "printer", True, {"high": 0, "normal": 0, "low": 0}, None, 0, None, 1, 0, 0, 0, {"completed": 412}),
-    ]  # fmt: skip
+        QueueStatus(
+            "mail", "mailer", True, {"high": 2, "normal": 31, "low": 0}, 1.4, 120, due, 8, 0, 1, 0, {"completed": 1000}
+        ),
+        QueueStatus(
+            "receipts",
+            "printer",
+            True,
+            {"high": 0, "normal": 0, "low": 0},
+            None,
+            0,
+            None,
+            1,
+            0,
+            0,
+            0,
+            {"completed": 412},
+        ),
+    ]
 
 
 def findings() -> list[Finding]:
     return [
         Finding("database-fsync", "ok", "fsync is on"),
         Finding(
-            "idle-in-transaction", "warning", "pid 4711 (psql, bob) has been idle in a transaction for 9 min",
-            "Make it commit, or end it: SELECT pg_terminate_backend(4711).",
+            "idle-in-transaction",
+            "warning",
+            "pid 4711 (psql, reporting) has been idle in a transaction for 9 min",
+            "Commit the transaction or terminate it: SELECT pg_terminate_backend(4711).",
         ),
-    ]  # fmt: skip
+    ]
 
 
 def trace(_id: uuid.UUID, payload: bool) -> Trace:
@@ -76,67 +111,97 @@ def trace(_id: uuid.UUID, payload: bool) -> Trace:
         "attempts",
         5,
         "InsufficientFunds",
-        "wallet w1207 holds 12.50, wanted are 480.00",
+        "wallet w1207 has 12.50 but 480.00 is required",
         at(31),
         at(61_904),
         None,
     )
     return Trace(
-        EVENT, at(90_000), "public", OutboxRow(EVENT, 8_204_118, "771", "payments", "payment.received", "w1207", 12, 74, None, at(0)),
-        b'{\n  "amount_halala": 48000\n}' if payload else None, kept_since=NOON - timedelta(days=7), sealed=True,
-        batch=SealedBatch(BATCH, 38, at(4)), relays=2, stream="payments", published_batch=BATCH, entry=f"{at(6).timestamp() * 1000:.0f}-0",
-        ledger=[LedgerRow("reports", "applied", at(41)), LedgerRow("wallet", "dead", at(61_904))], dead=[dead], waiting=[],
-    )  # fmt: skip
+        EVENT,
+        at(90_000),
+        "public",
+        OutboxRow(EVENT, 8_204_118, "771", "payments", "payment.received", "w1207", 12, 74, None, at(0)),
+        b'{\n  "amount_halala": 48000\n}' if payload else None,
+        kept_since=NOON - timedelta(days=7),
+        sealed=True,
+        batch=SealedBatch(BATCH, 38, at(4)),
+        relays=2,
+        stream="payments",
+        published_batch=BATCH,
+        entry=f"{at(6).timestamp() * 1000:.0f}-0",
+        ledger=[LedgerRow("reports", "applied", at(41)), LedgerRow("wallet", "dead", at(61_904))],
+        dead=[dead],
+        waiting=[],
+    )
 
 
-def look(_before: StatusSnapshot | None) -> StatusSnapshot:
+def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     waiting = [
-        QueueState(each.queue, {"ready": sum(each.ready.values()), "running": each.running, "delayed": each.delayed}, 0,
-                   each.oldest_ready_seconds, each.next_due, each.consumer, each.ready)
-        for each in queues()
-    ]  # fmt: skip
-    aside = FailureCounts({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 3, ("invoices", "accounting"): 2})
+        QueueState(
+            queue.queue,
+            {"ready": sum(queue.ready.values()), "running": queue.running, "delayed": queue.delayed},
+            0,
+            queue.oldest_ready_seconds,
+            queue.next_due,
+            queue.consumer,
+            queue.ready,
+        )
+        for queue in queues()
+    ]
+    failures = FailureCounts(
+        {}, {("payments", "wallet"): 14}, {("payments", "wallet"): 3, ("invoices", "accounting"): 2}
+    )
     rates = Rates(412, 409, {("payments", "wallet"): 371, ("payments", "reports"): 190, ("customers", "wallet"): 38})
-    return StatusSnapshot(time.monotonic(), Overview(status(), waiting, aside, {}, 0.2), rates)
+    return StatusSnapshot(time.monotonic(), Overview(status(), waiting, failures, {}, 0.2), rates)
 
 
-SOURCES = Sources(look, queues, findings, trace, lambda _: Newest())
+SOURCES = Sources(snapshot, queues, findings, trace, lambda _: Newest())
 
 
 def history() -> History:
-    """Ten minutes up to now."""
-    made, now = History(), time.monotonic()
+    """Return samples for the last ten minutes."""
+    samples, now = History(), time.monotonic()
     for n in range(118):
         wave = 1 + 0.4 * math.sin(n / 9) + 0.25 * math.sin(n * 1.7) + 0.1 * math.sin(n * 4.1)
         numbers = {
-            "outbox": 42 * wave, "batches": 0, "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
-            "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave, "effects": 14 - 8 * (n < 40) - 5 * (n < 75),
-        }  # fmt: skip
-        made.add(numbers, now - 5 * (118 - n))
-    return made
+            "outbox": 42 * wave,
+            "batches": 0,
+            "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
+            "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave,
+            "effects": 14 - 8 * (n < 40) - 5 * (n < 75),
+        }
+        samples.add(numbers, now - 5 * (118 - n))
+    return samples
 
 
-_LETTERS = [
-    ("attempts", "InsufficientFunds", "wallet w{} holds 12.50, wanted are 480.00"),
+_FAILURES = [
+    ("attempts", "InsufficientFunds", "wallet w{} has 12.50 but 480.00 is required"),
     ("rejected", "Reject", "there is no payment {} to refund"),
-    ("attempts", "ReadTimeout", "rates.example.com: no answer within 5 s"),
+    ("attempts", "ReadTimeout", "rates.example.com: no response within 5 s"),
 ]
 
 _ORDER = (0, 0, 1, 0, 2, 0, 1, 1, 0, 2, 0, 0, 1, 2)
 
 
-def put_aside(connection: psycopg.Connection[Any]) -> None:
-    """The dead letters of the day, numbers 1 to 14."""
+def insert_dead_letters(connection: psycopg.Connection[Any]) -> None:
+    """Insert dead letters 1 to 14."""
     for n in range(14):
-        reason, kind, error = _LETTERS[_ORDER[n]]
+        reason, kind, error = _FAILURES[_ORDER[n]]
         connection.execute(
-            "INSERT INTO public.dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, attempts, created_at, "
-            "topic, type, key, error_class, first_failed_at) VALUES ('wallet', 'payments', %s, %s, %s, %s, %s, %s, %s, 'payments', "
-            "%s, %s, %s, %s)",
+            "INSERT INTO public.dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, attempts, "
+            "created_at, topic, type, key, error_class, first_failed_at) "
+            "VALUES ('wallet', 'payments', %s, %s, %s, %s, %s, %s, %s, 'payments', %s, %s, %s, %s)",
             (
-                f"17735{n}-0", uuid.UUID(int=EVENT.int + n), reason, error.format(1200 + n), [b"data", b"{}"],
-                1 if reason == "rejected" else 5, NOON + timedelta(seconds=61 * n),
-                "payment.refunded" if reason == "rejected" else "payment.received", f"w{1200 + n}", kind,
+                f"17735{n}-0",
+                uuid.UUID(int=EVENT.int + n),
+                reason,
+                error.format(1200 + n),
+                [b"data", b"{}"],
+                1 if reason == "rejected" else 5,
+                NOON + timedelta(seconds=61 * n),
+                "payment.refunded" if reason == "rejected" else "payment.received",
+                f"w{1200 + n}",
+                kind,
                 NOON + timedelta(seconds=40 * n),
             ),
-        )  # fmt: skip
+        )

@@ -1,42 +1,50 @@
-"""Asks a process how it is, as an orchestrator does."""
+"""HTTP probes and local ports."""
 
 from __future__ import annotations
 
 import http.client
 import json
 import socket
+from functools import cache
 from typing import Any
 
 
 def free_port() -> int:
-    """A port of 127.0.0.1 that nobody listens at."""
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    """Return an unused port on 127.0.0.1."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
 
 
-def asked(port: int, path: str, timeout_seconds: float = 2, method: str = "GET") -> tuple[int, bytes]:
-    """Status and body. A probe gives up after `timeout_seconds`, and so does this.
+def refusing_port() -> int:
+    """Return a port on 127.0.0.1 that refuses connections. It stays reserved, so no other test can listen on it."""
+    return int(_reserved_socket().getsockname()[1])
 
-    Raises:
-        OSError: there is no answer.
-    """
+
+@cache
+def _reserved_socket() -> socket.socket:
+    reserved = socket.socket()
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
+
+
+def http_request(port: int, path: str, timeout_seconds: float = 30, method: str = "GET") -> tuple[int, bytes]:
+    """Return the response status and body. Raises OSError if there is no response."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout_seconds)
     try:
         connection.request(method, path)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     finally:
         connection.close()
 
 
 def health(port: int, path: str = "/livez") -> tuple[int, dict[str, dict[str, Any]]]:
-    """Status, and the loops by name.
+    """Return a probe's status code and the loops by name. Raises OSError if there is no response."""
+    status, body = http_request(port, path)
+    report = json.loads(body)
+    assert report["status"] == ("ok" if status == 200 else "failing")
+    return status, {loop["name"]: loop for loop in report["loops"]}
 
-    Raises:
-        OSError: there is no answer.
-    """
-    status, body = asked(port, path)
-    found = json.loads(body)
-    assert found["status"] == ("ok" if status == 200 else "failing")
-    return status, {loop["name"]: loop for loop in found["loops"]}
+
+asked = http_request  # TRANSITION: use http_request

@@ -1,6 +1,6 @@
-// Fetches this page every 2 seconds, and changes what has changed: nothing flashes, and what has the focus keeps it.
+// Polls the current page and patches the DOM in place, which avoids flicker and preserves focus.
 (() => {
-  const EVERY = 2000;
+  const POLL_INTERVAL_MS = 2000;
 
   function patch(old, fresh) {
     if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName || old.id !== fresh.id) {
@@ -17,28 +17,28 @@
     for (const { name } of [...old.attributes]) {
       if (!fresh.hasAttribute(name)) old.removeAttribute(name);
     }
-    const now = [...old.childNodes], wanted = [...fresh.childNodes];
-    wanted.forEach((child, i) => (i < now.length ? patch(now[i], child) : old.append(child.cloneNode(true))));
-    now.slice(wanted.length).forEach((child) => child.remove());
+    const oldChildren = [...old.childNodes], freshChildren = [...fresh.childNodes];
+    freshChildren.forEach((child, i) => (i < oldChildren.length ? patch(oldChildren[i], child) : old.append(child.cloneNode(true))));
+    oldChildren.slice(freshChildren.length).forEach((child) => child.remove());
   }
 
   async function refresh() {
     const main = document.querySelector("main[data-live]");
     if (!document.hidden) {
       try {
-        const answer = await fetch(location.href, { cache: "no-store" });
-        if (answer.redirected) return location.reload(); // logged out
-        const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+        const response = await fetch(location.href, { cache: "no-store" });
+        if (response.redirected) return location.reload(); // logged out
+        const page = new DOMParser().parseFromString(await response.text(), "text/html");
         const fresh = page.querySelector("main");
         if (!fresh.hasAttribute("data-live")) throw new Error(page.title);
         patch(main, fresh);
         document.title = page.title;
-        document.body.classList.remove("lost");
+        document.body.classList.remove("stale");
       } catch {
-        document.body.classList.add("lost"); // the numbers are old: they are dimmed
+        document.body.classList.add("stale"); // dims the outdated data
       }
     }
-    setTimeout(refresh, EVERY);
+    setTimeout(refresh, POLL_INTERVAL_MS);
   }
-  setTimeout(refresh, EVERY);
+  setTimeout(refresh, POLL_INTERVAL_MS);
 })();

@@ -1,6 +1,6 @@
-"""The dashboard in a real browser: by keyboard alone, on a phone, with and without JavaScript.
+"""The dashboard in a browser: layout, contrast, live refresh, keyboard use and use without JavaScript.
 
-``make pictures`` has this make the documentation's pictures, in the folder that DASHBOARD_PICTURES names.
+``make pictures`` writes the documentation's screenshots to the directory named by DASHBOARD_PICTURES.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from consumer.dashboard.app import create_app
 from outbox.settings import DashboardSettings
 from pytest_outbox import missing
 from tests.support import dashboard_example as example
-from tests.support.dashboard import TOKEN, left
-from tests.support.dashboard import letters as letters
+from tests.support.dashboard import TOKEN, failure_counts
+from tests.support.probing import refusing_port
+
+pytestmark = pytest.mark.long
 
 PAGES = (
     "/",
@@ -36,7 +38,7 @@ PAGES = (
     "/doctor",
     f"/event?id={example.EVENT}",
 )
-PHONE, DESK = {"width": 360, "height": 740}, {"width": 1120, "height": 760}
+PHONE, DESKTOP = {"width": 360, "height": 740}, {"width": 1120, "height": 760}
 
 
 @pytest.fixture(scope="module")
@@ -45,15 +47,15 @@ def browser() -> Iterator[Browser]:
         shutil.which("chromium") or shutil.which("google-chrome") or missing("no Chromium: apt-get install chromium")
     )
     with sync_playwright() as playwright:
-        found = playwright.chromium.launch(executable_path=program)
-        yield found
-        found.close()
+        chromium = playwright.chromium.launch(executable_path=program)
+        yield chromium
+        chromium.close()
 
 
 @contextmanager
-def served(database_url: str, **options: Any) -> Iterator[str]:
-    """The address of a dashboard."""
-    settings = DashboardSettings(database_url=database_url, redis_url="redis://127.0.0.1:9")
+def serve(database_url: str, **options: Any) -> Iterator[str]:
+    """Serve a dashboard and yield its URL."""
+    settings = DashboardSettings(database_url=database_url, redis_url=f"redis://127.0.0.1:{refusing_port()}")
     server = waitress.create_server(create_app(settings, TOKEN, **options), host="127.0.0.1", port=0)
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
@@ -64,45 +66,38 @@ def served(database_url: str, **options: Any) -> Iterator[str]:
         thread.join(10)
 
 
-@pytest.fixture
-def shop(new_database_url: Callable[[], str]) -> Iterator[str]:
-    """The dashboard of the example's shop."""
+@pytest.fixture(scope="module")
+def example_url(new_database_url: Callable[[], str]) -> Iterator[str]:
+    """The URL of a dashboard that shows the example data. Tests must not change its database."""
     url = new_database_url()
     with psycopg.connect(url) as connection:
-        example.put_aside(connection)
-    with served(url, sources=example.SOURCES, history=example.history()) as address:
-        yield address
+        example.insert_dead_letters(connection)
+    with serve(url, sources=example.SOURCES, history=example.history()) as base_url:
+        yield base_url
 
 
 @contextmanager
-def opened(browser: Browser, address: str, log_in: bool = True, **options: Any) -> Iterator[Page]:
-    """A page, logged in or not. At its end: nothing was said on the console, and nothing was asked for elsewhere."""
-    context = browser.new_context(**({"viewport": DESK} | options))
+def open_page(browser: Browser, base_url: str, log_in: bool = True, **options: Any) -> Iterator[Page]:
+    """Open a page. On exit, assert that there was no console output and no request to another origin."""
+    context = browser.new_context(**({"viewport": DESKTOP} | options))
     page = context.new_page()
-    complaints: list[str] = []
-    page.on("console", lambda message: complaints.append(message.text))
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    page.on("request", lambda request: request.url.startswith((address, "about:")) or complaints.append(request.url))
+    problems: list[str] = []
+    page.on("console", lambda message: problems.append(message.text))
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on("request", lambda request: request.url.startswith((base_url, "about:")) or problems.append(request.url))
     if log_in:
-        page.goto(f"{address}/login?token={TOKEN}")
+        page.goto(f"{base_url}/login?token={TOKEN}")
     yield page
     context.close()
-    assert complaints == []
+    assert problems == []
 
 
-def test_every_page_fits_a_phone(browser: Browser, shop: str) -> None:
-    with opened(browser, shop, viewport=PHONE) as page:
-        for path in PAGES:
-            page.goto(shop + path)
-            assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"], f"{path} scrolls sideways"
-            assert page.locator("h1").count() == 1
-
-
-#: Texts of less contrast with what is behind them than WCAG 2 wants of small ones (AA), with it; and how bright the page is.
+#: Returns the texts below the WCAG 2 AA contrast ratio for small text, and the luminance of the page background.
 CONTRAST = """() => {
   const parts = colour => colour.match(/[\\d.]+/g).map(Number)
   const luminance = colour => {
-    const [r, g, b] = parts(colour).map(part => part / 255).map(part => part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4)
+    const [r, g, b] = parts(colour).map(part => part / 255)
+      .map(part => part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4)
     return 0.2126 * r + 0.7152 * g + 0.0722 * b
   }
   const behind = element => {
@@ -111,7 +106,8 @@ CONTRAST = """() => {
   }
   const found = []
   for (const element of document.body.querySelectorAll("*")) {
-    const text = [...element.childNodes].filter(node => node.nodeType === Node.TEXT_NODE).map(node => node.data.trim()).join("")
+    const text = [...element.childNodes].filter(node => node.nodeType === Node.TEXT_NODE)
+      .map(node => node.data.trim()).join("")
     if (!text || !element.checkVisibility() || element.matches(":disabled")) continue
     const pair = [luminance(getComputedStyle(element).color), behind(element)].sort((a, b) => b - a)
     const contrast = (pair[0] + 0.05) / (pair[1] + 0.05)
@@ -121,55 +117,58 @@ CONTRAST = """() => {
 }"""
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_every_page_can_be_read_by_day_and_by_night(browser: Browser, shop: str, scheme: str) -> None:
-    with opened(browser, shop, color_scheme=scheme) as page:
+def test_pages_fit_a_phone_and_have_sufficient_contrast(browser: Browser, example_url: str) -> None:
+    with open_page(browser, example_url, viewport=PHONE) as page:
         for path in PAGES:
-            page.goto(shop + path)
-            faint, brightness = page.evaluate(CONTRAST)
-            assert faint == [], path
-            assert brightness < 0.05 if scheme == "dark" else brightness > 0.8
+            assert page.goto(example_url + path).status == 200, path
+            assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"], f"{path} scrolls sideways"
+            assert page.evaluate("document.querySelectorAll('h1').length") == 1
+            for scheme in ("dark", "light"):
+                page.emulate_media(color_scheme=scheme)
+                low_contrast, luminance = page.evaluate(CONTRAST)
+                assert low_contrast == [], (path, scheme)
+                assert luminance < 0.05 if scheme == "dark" else luminance > 0.8
 
 
-def test_numbers_refresh_and_what_has_the_focus_keeps_it(
-    browser: Browser, shop: str, monkeypatch: pytest.MonkeyPatch
+def test_refresh_updates_counts_and_preserves_focus(
+    browser: Browser, example_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with opened(browser, shop) as page:
-        page.evaluate("window.sameOne = true")
+    with open_page(browser, example_url) as page:
+        page.evaluate("window.notReloaded = true")
         page.get_by_role("link", name="invoices").focus()
-        assert page.locator(".flow strong").nth(0).text_content() == "42"
+        assert page.locator(".pipeline strong").nth(0).text_content() == "42"
         monkeypatch.setitem(example.UNSEALED, "payments", (1_038, 0.02))
-        page.locator(".flow strong", has_text="1,042").wait_for(timeout=10_000)
-        assert page.evaluate("window.sameOne && document.activeElement.textContent") == "invoices"
+        page.locator(".pipeline strong", has_text="1,042").wait_for()
+        assert page.evaluate("window.notReloaded && document.activeElement.textContent") == "invoices"
 
 
-def test_a_link_from_elsewhere_leads_to_its_page(browser: Browser, shop: str) -> None:
-    """The cookie does not come with the click (SameSite=Strict)."""
-    with opened(browser, shop) as page:
+def test_cross_site_link_opens_the_requested_page(browser: Browser, example_url: str) -> None:
+    """The browser omits the SameSite=Strict cookie from the first request."""
+    with open_page(browser, example_url) as page:
         page.goto("about:blank")
-        page.set_content(f'<a href="{shop}/topics">look</a>')
-        page.get_by_role("link", name="look").click()
+        page.set_content(f'<a href="{example_url}/topics">open</a>')
+        page.get_by_role("link", name="open").click()
         page.get_by_role("heading", name="Topics").wait_for()
 
 
-def test_without_javascript_everything_is_there(browser: Browser, shop: str) -> None:
-    with opened(browser, shop, java_script_enabled=False) as page:
-        assert page.locator(".flow strong").nth(0).text_content() == "42"
+def test_pages_work_without_javascript(browser: Browser, example_url: str) -> None:
+    with open_page(browser, example_url, java_script_enabled=False) as page:
+        assert page.locator(".pipeline strong").nth(2).text_content() == "20,166"
         page.get_by_role("link", name="Dead letters").first.click()
         page.get_by_role("link", name="wallet").click()
         page.get_by_label("Reason").select_option("rejected")
         page.get_by_role("button", name="Search").click()
         page.get_by_role("button", name="Discard…").click()
-        assert page.locator("h1").text_content() == "Discard 4 dead letters of wallet?"
+        assert page.locator("h1").text_content() == "Discard 4 dead letters for wallet?"
 
 
-def test_a_letter_is_requeued_by_keyboard_alone(
-    browser: Browser, database_url: str, letters: psycopg.Connection[Any]
+def test_dead_letter_is_requeued_by_keyboard(
+    browser: Browser, database_url: str, dead_letters: psycopg.Connection[Any]
 ) -> None:
-    with served(database_url) as address, opened(browser, address, log_in=False) as page:
+    with serve(database_url) as base_url, open_page(browser, base_url, log_in=False) as page:
 
-        def go_to(name: str) -> None:
-            """Press Tab until that has the focus, and shows it."""
+        def tab_to(name: str) -> None:
+            """Press Tab until the named element has visible focus."""
             focused = "(document.activeElement.textContent.trim() || document.activeElement.ariaLabel)"
             for _ in range(40):
                 page.keyboard.press("Tab")
@@ -178,45 +177,45 @@ def test_a_letter_is_requeued_by_keyboard_alone(
                     return
             raise AssertionError(f"{name} cannot be reached")
 
-        def reach(element: str) -> None:
-            """As `go_to`, unless the browser has put the focus there, which it does not promise."""
+        def tab_to_selector(element: str) -> None:
+            """Press Tab until the selector has focus. Autofocus is not guaranteed."""
             for _ in range(40):
                 if page.evaluate(f"document.activeElement.matches('{element}')"):
                     return
                 page.keyboard.press("Tab")
             raise AssertionError(f"{element} cannot be reached")
 
-        page.goto(f"{address}/dead/")
-        page.locator("#token").focus()  # it has it, but for a moment at the beginning
+        page.goto(f"{base_url}/dead/")
+        page.locator("#token").focus()  # autofocus may not have run yet
         page.keyboard.type(TOKEN)
         page.keyboard.press("Enter")
         page.wait_for_url("**/dead/")
         page.keyboard.press("Tab")
-        assert page.evaluate("document.activeElement.getBoundingClientRect().top") >= 0, "the link to the content shows"
+        assert page.evaluate("document.activeElement.getBoundingClientRect().top") >= 0, "the skip link is visible"
         page.keyboard.press("Enter")
-        go_to("wallet")
+        tab_to("wallet")
         page.keyboard.press("Enter")
         page.wait_for_url("**/dead/wallet/")
-        go_to("Letter 2")
+        tab_to("Dead letter 2")
         page.keyboard.press("Space")
-        go_to("Requeue…")
+        tab_to("Requeue…")
         page.keyboard.press("Enter")
-        page.get_by_role("heading", name="Requeue 1 dead letter of wallet?").wait_for()
-        reach("main button")
+        page.get_by_role("heading", name="Requeue 1 dead letter for wallet?").wait_for()
+        tab_to_selector("main button")
         page.keyboard.press("Enter")
         page.get_by_role("heading", name="1 requeued").wait_for()
-    assert left(letters) == {"dead": 2, "waiting": 1}
+    assert failure_counts(dead_letters) == {"dead": 2, "waiting": 1}
 
 
-if "DASHBOARD_PICTURES" in os.environ:  # it tests nothing
+if "DASHBOARD_PICTURES" in os.environ:  # takes screenshots and asserts nothing
 
-    def test_pictures(browser: Browser, shop: str) -> None:
+    def test_pictures(browser: Browser, example_url: str) -> None:
         folder = Path(os.environ["DASHBOARD_PICTURES"])
         for name, path, options in (
             ("overview", "/", {}),
             ("letters", "/dead/wallet/", {}),
             ("event", f"/event?id={example.EVENT}", {"viewport": PHONE, "color_scheme": "dark"}),
         ):
-            with opened(browser, shop, **options) as page:
-                page.goto(shop + path)
+            with open_page(browser, example_url, **options) as page:
+                page.goto(example_url + path)
                 page.screenshot(path=folder / f"dashboard-{name}.png", animations="disabled")

@@ -1,5 +1,4 @@
-"""The alert rules and the dashboard of monitoring/ know the real metrics, fire when they should, and a real Prometheus gets what
-they ask for."""
+"""The alert rules, Grafana dashboard and Prometheus configuration in monitoring/."""
 
 from __future__ import annotations
 
@@ -23,6 +22,7 @@ import yaml
 from outbox import Event, record
 from outbox.metrics import METRICS
 from pytest_outbox import missing
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.probing import free_port
 from tests.support.waiting import eventually
@@ -32,13 +32,13 @@ RUNBOOK = ROOT / "docs/operations/runbook.md"
 
 
 def alerts() -> dict[str, str]:
-    """Expressions by name."""
+    """Return the alert expressions by name."""
     (group,) = yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"]
     return {rule["alert"]: rule["expr"] for rule in group["rules"]}
 
 
 def queries() -> Iterator[str]:
-    """What the dashboard asks."""
+    """Yield the dashboard's queries."""
     for panel in json.loads((FOLDER / "grafana/dashboards/outbox.json").read_text())["panels"]:
         for target in panel.get("targets", ()):
             yield target["expr"]
@@ -48,21 +48,21 @@ def program(name: str) -> str:
     return shutil.which(name) or missing(f"no {name}: apt-get install prometheus")
 
 
-def test_alerts_and_dashboard_ask_for_metrics_that_there_are() -> None:
+def test_alerts_and_panels_use_existing_metrics() -> None:
     known = {metric.name for metric in METRICS}
     known |= {f"{metric.name}_bucket" for metric in METRICS if metric.kind == "histogram"}
     for expression in (*alerts().values(), *queries()):
-        asked = set(re.findall(r"\boutbox_\w+", expression))
-        assert asked <= known, expression
-        assert asked or "process_" in expression
+        queried = set(re.findall(r"\boutbox_\w+", expression))
+        assert queried <= known, expression
+        assert queried or "process_" in expression
 
 
-def test_every_alert_has_its_section_in_the_runbook() -> None:
+def test_every_alert_has_a_runbook_section() -> None:
     sections = re.findall(r"^## (Outbox\w+)$", RUNBOOK.read_text(), re.MULTILINE)
     assert sections == list(alerts())
 
 
-def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
+def test_alert_rules_pass_their_promtool_tests(tmp_path: Path) -> None:
     promtool = program("promtool")
 
     def run(folder: Path) -> subprocess.CompletedProcess[str]:
@@ -70,22 +70,22 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
             [promtool, "test", "rules", folder / "alerts_test.yml"], capture_output=True, text=True, timeout=60
         )
 
-    done = run(FOLDER)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = run(FOLDER)
+    assert result.returncode == 0, result.stdout + result.stderr
     tested = (FOLDER / "alerts_test.yml").read_text()
-    assert all(tested.count(f"alertname: {name}") >= 2 for name in alerts()), "each is seen to fire, and not to"
+    assert all(tested.count(f"alertname: {name}") >= 2 for name in alerts()), "needs a firing and a quiet case"
     shutil.copytree(FOLDER, tmp_path, dirs_exist_ok=True)
     rules = tmp_path / "alerts.yml"
     rules.write_text(rules.read_text().replace("(outbox_dead_letters) > 0", "(outbox_dead_letters) > 9"))
-    assert run(tmp_path).returncode != 0, "a rule that is wrong is noticed"
+    assert run(tmp_path).returncode != 0, "a broken rule must fail the tests"
 
 
-def test_the_profile_of_compose_fits_together() -> None:
-    """Files lie where the programs look for them, and addresses are those of services that listen there."""
+def test_compose_monitoring_profile_is_consistent() -> None:
+    """Files are mounted at the expected paths, and addresses match the services' ports."""
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 
     def mounted(service: str, path: str) -> Path:
-        """Our file that a container sees at this path."""
+        """Return the repository file that is mounted at this container path."""
         for volume in services[service]["volumes"]:
             source, target, *_ = volume.split(":")
             if source.startswith("./") and path.startswith(target):
@@ -95,11 +95,11 @@ def test_the_profile_of_compose_fits_together() -> None:
     config = yaml.safe_load(mounted("prometheus", "/etc/prometheus/prometheus.yml").read_text())
     assert all(mounted("prometheus", f"/etc/prometheus/{name}").is_file() for name in config["rule_files"])
     for job in config["scrape_configs"]:
-        (found,) = job["dns_sd_configs"]
-        (service,) = found["names"]
+        (discovery,) = job["dns_sd_configs"]
+        (service,) = discovery["names"]
         variables = services[service]["environment"]
         prefix = services[service]["command"][0].upper()
-        assert (variables[f"{prefix}_HTTP_HOST"], variables[f"{prefix}_HTTP_PORT"]) == ("0.0.0.0", found["port"])
+        assert (variables[f"{prefix}_HTTP_HOST"], variables[f"{prefix}_HTTP_PORT"]) == ("0.0.0.0", discovery["port"])
 
     provisioning = mounted("grafana", "/etc/grafana/provisioning")
     (source,) = yaml.safe_load((provisioning / "datasources/prometheus.yml").read_text())["datasources"]
@@ -108,8 +108,8 @@ def test_the_profile_of_compose_fits_together() -> None:
     (provider,) = yaml.safe_load((provisioning / "dashboards/outbox.yml").read_text())["providers"]
     home = services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"]
     assert home.startswith(provider["options"]["path"])
-    (wanted,) = json.loads(mounted("grafana", home).read_text())["templating"]["list"]
-    assert (wanted["type"], wanted["query"], wanted["current"]["value"]) == (
+    (variable,) = json.loads(mounted("grafana", home).read_text())["templating"]["list"]
+    assert (variable["type"], variable["query"], variable["current"]["value"]) == (
         "datasource",
         source["type"],
         source["uid"],
@@ -117,7 +117,7 @@ def test_the_profile_of_compose_fits_together() -> None:
 
 
 class Prometheus:
-    """A real one, with our rules; scrapes these ports once a second."""
+    """A Prometheus server that loads the alert rules and scrapes `targets` once per second."""
 
     def __init__(self, folder: Path, port: int, targets: dict[str, int]) -> None:
         self.address = f"http://127.0.0.1:{port}"
@@ -130,20 +130,25 @@ class Prometheus:
         ]
         (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
         self.process = subprocess.Popen(
-            [program("prometheus"), f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data",
-             f"--web.listen-address=127.0.0.1:{port}"],
-            stdout=subprocess.DEVNULL, stderr=(folder / "log").open("w"),
-        )  # fmt: skip
+            [
+                program("prometheus"),
+                f"--config.file={folder}/prometheus.yml",
+                f"--storage.tsdb.path={folder}/data",
+                f"--web.listen-address=127.0.0.1:{port}",
+            ],
+            stdout=subprocess.DEVNULL,
+            stderr=(folder / "log").open("w"),
+        )
 
-    def ask(self, expression: str) -> list[dict[str, Any]]:
+    def query(self, expression: str) -> list[dict[str, Any]]:
         query = urllib.parse.urlencode({"query": expression})
-        with urllib.request.urlopen(f"{self.address}/api/v1/query?{query}", timeout=10) as answer:
-            return json.load(answer)["data"]["result"]  # type: ignore[no-any-return]
+        with urllib.request.urlopen(f"{self.address}/api/v1/query?{query}", timeout=10) as response:
+            return json.load(response)["data"]["result"]  # type: ignore[no-any-return]
 
 
 @contextmanager
-def ended(process: subprocess.Popen[Any]) -> Iterator[None]:
-    """Ends it after the block."""
+def terminating(process: subprocess.Popen[Any]) -> Iterator[None]:
+    """Terminate the process when the block exits."""
     try:
         yield
     finally:
@@ -152,15 +157,18 @@ def ended(process: subprocess.Popen[Any]) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_prometheus_gets_what_the_dashboard_shows(
+def test_prometheus_has_data_for_the_dashboard_queries(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
     relay_port, consumer_port, port = free_port(), free_port(), free_port()
     program("prometheus")
     environment = os.environ | {
-        "DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix,
-        "OUTBOX_HTTP_PORT": str(relay_port), "CONSUMER_HTTP_PORT": str(consumer_port),
-    }  # fmt: skip
+        "DATABASE_URL": database_url,
+        "REDIS_URL": redis_url,
+        "OUTBOX_KEY_PREFIX": prefix,
+        "OUTBOX_HTTP_PORT": str(relay_port),
+        "CONSUMER_HTTP_PORT": str(consumer_port),
+    }
     (tmp_path / "shop.py").write_text(
         "from consumer import Consumer, Reject\n"
         "shop = Consumer('shop', topics=['orders'])\n"
@@ -171,38 +179,55 @@ def test_prometheus_gets_what_the_dashboard_shows(
     )
     with ExitStack() as stack:
         for command in (["outbox", "relay"], ["consumer", "run", "shop:shop"]):
-            stack.enter_context(ended(subprocess.Popen(
-                [sys.executable, "-m", *command], cwd=tmp_path, env=environment | {"PYTHONPATH": str(ROOT)},
-                stderr=(tmp_path / f"{command[0]}.log").open("w"),
-            )))  # fmt: skip
+            stack.enter_context(
+                terminating(
+                    Child(
+                        [sys.executable, "-m", *command],
+                        cwd=tmp_path,
+                        env=environment | {"PYTHONPATH": str(ROOT)},
+                        stderr=(tmp_path / f"{command[0]}.log").open("w"),
+                    )
+                )
+            )
         prometheus = Prometheus(tmp_path, port, {"outbox-relay": relay_port, "outbox-consumer": consumer_port})
-        stack.enter_context(ended(prometheus.process))
-        silent: set[str] = set()
+        stack.enter_context(terminating(prometheus.process))
+        empty: set[str] = set()
 
-        def shown() -> bool:
-            """Whether there is something to see of everything that happens here; events go on coming meanwhile."""
+        def panels_have_data() -> bool:
+            """Record more events, and return whether every query that should have data has some."""
             with psycopg.connect(database_url) as connection:
                 record(
                     connection, *(Event(topic="orders", type="ordered", payload={"bad": bad}) for bad in (True, False))
                 )
-            asked = {expression: expression.replace("$__rate_interval", "20s") for expression in queries()}
-            silent.clear()
-            silent.update(
-                re.findall(r"outbox_\w+", one)[0] for one, query in asked.items() if not prometheus.ask(query)
+            queried = {expression: expression.replace("$__rate_interval", "20s") for expression in queries()}
+            empty.clear()
+            empty.update(
+                re.findall(r"outbox_\w+", expression)[0]
+                for expression, query in queried.items()
+                if not prometheus.query(query)
             )
-            return silent <= QUIET
+            return empty <= EXPECTED_EMPTY
 
+        # Target discovery takes about five seconds. A cheap query covers that wait.
+        eventually(lambda: prometheus.query("count(count_over_time(up[1m]) > 1) == 2"), ignoring=(OSError,))
         try:
-            eventually(shown, 60, ignoring=(OSError,))
+            eventually(panels_have_data, 60, ignoring=(OSError,))
         except AssertionError as error:
-            error.add_note(f"nothing to see of {silent - QUIET}")
+            error.add_note(f"no data for {empty - EXPECTED_EMPTY}")
             raise
-        eventually(lambda: prometheus.ask("ALERTS{alertname='OutboxDeadLetters', consumer='shop'}"))
-        assert {sample["metric"]["alertname"] for sample in prometheus.ask("ALERTS")} == {"OutboxDeadLetters"}
+        eventually(lambda: prometheus.query("ALERTS{alertname='OutboxDeadLetters', consumer='shop'}"))
+        assert {sample["metric"]["alertname"] for sample in prometheus.query("ALERTS")} == {"OutboxDeadLetters"}
 
 
-#: Of what there is nothing to show: no trouble, no job, no limit of Redis' memory, and nothing published again.
-QUIET = {
-    "outbox_relay_published_events_total", "outbox_relay_failures_total", "outbox_stream_paused", "outbox_consumer_paused",
-    "outbox_server_up", "outbox_queue_jobs", "outbox_queue_ready_seconds", "outbox_redis_memory_ratio", "outbox_waiting_events",
-}  # fmt: skip
+#: The scenario has no failures, jobs, Redis memory limit or republished events.
+EXPECTED_EMPTY = {
+    "outbox_relay_published_events_total",
+    "outbox_relay_failures_total",
+    "outbox_stream_paused",
+    "outbox_consumer_paused",
+    "outbox_server_up",
+    "outbox_queue_jobs",
+    "outbox_queue_ready_seconds",
+    "outbox_redis_memory_ratio",
+    "outbox_waiting_events",
+}

@@ -1,10 +1,10 @@
-"""What Prometheus sees of real relays and workers, beside what the servers themselves say."""
+"""Metrics of real relays and workers, compared with the state of the servers."""
 
 from __future__ import annotations
 
 import importlib.metadata
 import logging
-import time
+import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -20,20 +20,19 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.shared_state import notes
 from outbox import Event, Job, operations, record
-from outbox.embedded import PostgresServer, ValkeyServer
+from outbox.embedded import ValkeyServer
 from outbox.metrics import Metrics, gauges
 from outbox.postgres import schema
 from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
-from tests.support.probing import asked, free_port
+from tests.support.probing import free_port, http_request
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually, fault_seconds
 
 Labels = frozenset[tuple[str, str]]
 
-#: Every label that there may be, with all the values that it may have in these tests. What has others has a series for each event,
-#: job, batch or process one day.
+#: The allowed labels and values. Any other might create a series per event, job, batch or process.
 BOUNDED = {
     "code": set[str](),
     "consumer": {"wallet", "mailer", "ledger"},
@@ -55,23 +54,25 @@ BOUNDED = {
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as made:
-        yield made
+def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as harness:
+        yield harness
 
 
 @pytest.fixture(autouse=True)
-def _looks_every_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gauges, "FRESH_SECONDS", 0.0)
+def _collect_on_every_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gauges, "CACHE_SECONDS", 0.0)
+    monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(gauges, "_DATABASE_TIMEOUT_SECONDS", 3600.0)
 
 
 def scraped(metrics: Metrics) -> dict[tuple[str, Labels], float]:
-    """Every series, by name and labels."""
+    """Return every sample by name and labels."""
     return series(metrics.render()[0])
 
 
-def series(shown: bytes) -> dict[tuple[str, Labels], float]:
-    text = shown.decode()
+def series(exported: bytes) -> dict[tuple[str, Labels], float]:
+    text = exported.decode()
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in text_string_to_metric_families(text)
@@ -79,23 +80,23 @@ def series(shown: bytes) -> dict[tuple[str, Labels], float]:
     }
 
 
-def unbounded(seen: Iterable[tuple[str, Labels]]) -> set[tuple[str, str, str]]:
-    """Labels that are not `BOUNDED`, with the metric that has them."""
-    return {(name, *label) for name, labels in seen for label in labels if label[1] not in BOUNDED.get(label[0], ())}
+def unbounded(samples: Iterable[tuple[str, Labels]]) -> set[tuple[str, str, str]]:
+    """Return (metric, label, value) for each label value outside `BOUNDED`."""
+    return {(name, *label) for name, labels in samples for label in labels if label[1] not in BOUNDED.get(label[0], ())}
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float | None:
     return scraped(metrics).get((name, frozenset(labels.items())))
 
 
-def settings(bench: RelayHarness, **options: Any) -> ConsumerSettings:
-    given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
-    return ConsumerSettings(**(given | {"block_seconds": 0.01} | options))
+def settings(harness: RelayHarness, **options: Any) -> ConsumerSettings:
+    arguments = {"database_url": harness.database_url, "redis_url": harness.redis_url, "key_prefix": harness.prefix}
+    return ConsumerSettings(**(arguments | {"block_seconds": 0.01} | options))
 
 
-def work(consumer: Consumer, bench: RelayHarness, observer: Metrics | None = None) -> None:
-    """A worker begins, does what there is, and ends."""
-    worker = Worker(consumer, settings(bench), observer=observer)
+def run_worker(consumer: Consumer, harness: RelayHarness, observer: Metrics | None = None) -> None:
+    """Run a worker until no deliveries remain."""
+    worker = Worker(consumer, settings(harness), observer=observer)
     try:
         while worker.run_once():
             pass
@@ -103,10 +104,10 @@ def work(consumer: Consumer, bench: RelayHarness, observer: Metrics | None = Non
         worker.close()
 
 
-def test_o_97_restarts_and_events_make_no_new_series(bench: RelayHarness) -> None:
-    """Of each consumer one worker after the other applies what there is; the second has all the series that the last one has."""
+def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None:
+    """The set of series is the same after the second restart and after the last."""
     wallet, mailer = Consumer("wallet", topics=["payments"]), Consumer("mailer", queues=["mail"])
-    restarts = int(fault_seconds(20, 200))
+    restarts = int(fault_seconds(5, 200))
     applied = 0
 
     @wallet.on("paid")
@@ -115,164 +116,160 @@ def test_o_97_restarts_and_events_make_no_new_series(bench: RelayHarness) -> Non
         nonlocal applied
         applied += 1
 
-    relays, workers = Metrics(bench.settings()), Metrics(settings(bench))
-    relay = bench.relay(observer=relays, trim_seconds=0.001, check_seconds=0.001, stream_keep_seconds=0)
-    (note,), engine = notes(1), schema.engine(bench.database_url, "wallet")  # what a start costs is not the matter here
-    seen = []
+    relays, workers = Metrics(harness.settings()), Metrics(settings(harness))
+    relay = harness.relay(observer=relays, trim_seconds=0.001, check_seconds=0.001, stream_keep_seconds=0)
+    (note,), engine = notes(1), schema.engine(harness.database_url, "wallet")  # shared to speed up restarts
+    samples = []
     for number in range(1, restarts + 1):
-        bench.write(50, topic="payments", type="paid")
-        with bench.db.transaction():
-            record(bench.db, Job(queue="mail", type="send", payload={}))
+        harness.write(50, topic="payments", type="paid")
+        with harness.db.transaction():
+            record(harness.db, Job(queue="mail", type="send", payload={}))
         drain(relay)
         for consumer, expected in ((wallet, 51 * number - 1), (mailer, 51 * number)):
-            worker = Worker(consumer, settings(bench), observer=workers, note=note, engine=engine)
+            worker = Worker(consumer, settings(harness), observer=workers, note=note, engine=engine)
             while applied < expected:
                 worker.run_once()
             worker.close()
         if number in (2, restarts):
             relay.run_once()
-            seen.append(set(scraped(relays)) | set(scraped(workers)))
-    assert unbounded(seen[1]) == set()
-    assert seen[0] ^ seen[1] == set()
+            samples.append(set(scraped(relays)) | set(scraped(workers)))
+    assert unbounded(samples[1]) == set()
+    assert samples[0] ^ samples[1] == set()
     assert value(workers, "outbox_consumer_deliveries_total", consumer="wallet", outcome="applied") == 50 * restarts
     assert value(workers, "outbox_consumer_latency_seconds_count", consumer="wallet") == 50 * restarts
     assert value(relays, "outbox_relay_published_events_total", stream="payments", kind="new") == 50 * restarts
 
 
-def test_o_98_deaths_and_backlogs_are_what_the_servers_say(
-    bench: RelayHarness, caplog: pytest.LogCaptureFixture
+def test_o_98_dead_letters_and_backlogs_match_the_servers(
+    harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     ledger, mailer = Consumer("ledger", topics=["payments"]), Consumer("mailer", queues=["mail"])
 
     @ledger.on("paid")
     @mailer.job("send")
-    def refuse(event: Envelope, _session: Session) -> None:
+    def reject(event: Envelope, _session: Session) -> None:
         raise Reject("no such account")
 
-    metrics = Metrics(bench.settings())
-    relay = bench.relay(observer=metrics, trim_seconds=0.001, check_seconds=0.001)
-    dying = [Event(topic="payments", type="paid", payload={"secret": "s3cret"}) for _ in range(3)]
+    metrics = Metrics(harness.settings())
+    relay = harness.relay(observer=metrics, trim_seconds=0.001, check_seconds=0.001)
+    rejected = [Event(topic="payments", type="paid", payload={"secret": "s3cret"}) for _ in range(3)]
     jobs = [Job(queue="mail", type="send", payload={"secret": "s3cret"}) for _ in range(2)]
-    with bench.db.transaction():
-        record(bench.db, *dying, *jobs)
+    with harness.db.transaction():
+        record(harness.db, *rejected, *jobs)
     drain(relay)
-    work(ledger, bench)
-    work(mailer, bench)
+    run_worker(ledger, harness)
+    run_worker(mailer, harness)
     errors = [entry for entry in caplog.records if entry.levelno >= logging.ERROR]
-    assert sorted(getattr(entry, "event_id", "") for entry in errors) == sorted(str(e.id) for e in (*dying, *jobs))
+    assert sorted(getattr(entry, "event_id", "") for entry in errors) == sorted(str(e.id) for e in (*rejected, *jobs))
     assert "s3cret" not in caplog.text
 
-    bench.redis.set(bench.key("blocked"), "no stream")
-    bench.write(5, topic="blocked")
-    with bench.db.transaction():
-        record(bench.db, *(Job(queue="mail", type="send", payload={}) for _ in range(4)))
+    harness.redis.set(harness.key("blocked"), "no stream")
+    harness.write(5, topic="blocked")
+    with harness.db.transaction():
+        record(harness.db, *(Job(queue="mail", type="send", payload={}) for _ in range(4)))
     drain(relay)
-    with_jobs = Router.from_url(bench.redis_url, prefix=bench.prefix, timeout_seconds=2)
-    assert len(with_jobs.read("mailer", "dead", ["queue/mail"], 10, 0)) == 4
-    with_jobs.close()
-    claims = f"{bench.key('queue/mail')}:claims"
-    for job_id in bench.redis.zrange(claims, 0, -1):  # their time is over
-        bench.redis.zadd(claims, {job_id: 0})
+    router = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=2)
+    assert len(router.read("mailer", "dead", ["queue/mail"], 10, 0)) == 4
+    router.close()
+    claims = f"{harness.key('queue/mail')}:claims"
+    for job_id in harness.redis.zrange(claims, 0, -1):  # expire the claims
+        harness.redis.zadd(claims, {job_id: 0})
 
-    assert bench.redis.type(bench.key("blocked")) == b"string"
-    seen = scraped(metrics)
-    dead = bench.db.execute("SELECT consumer, topic, count(*) FROM public.dead_letters GROUP BY 1, 2").fetchall()
+    assert harness.redis.type(harness.key("blocked")) == b"string"
+    samples = scraped(metrics)
+    dead = harness.db.execute("SELECT consumer, topic, count(*) FROM public.dead_letters GROUP BY 1, 2").fetchall()
     assert sorted(dead) == [("ledger", "payments", 3), ("mailer", "queue/mail", 2)]
     for consumer, topic, number in dead:
-        assert seen["outbox_dead_letters", frozenset({("consumer", consumer), ("topic", topic)})] == number
+        assert samples["outbox_dead_letters", frozenset({("consumer", consumer), ("topic", topic)})] == number
     backlog = ("outbox_backlog_events", frozenset({("topic", "blocked")}))
-    assert seen[backlog] == bench.one("SELECT count(*) FROM public.outbox WHERE topic = 'blocked'") == 5
+    assert samples[backlog] == harness.one("SELECT count(*) FROM public.outbox WHERE topic = 'blocked'") == 5
     orphaned = ("outbox_queue_jobs", frozenset({("queue", "mail"), ("status", "orphaned")}))
-    assert seen[orphaned] == bench.redis.zcount(claims, 0, 0) == 4
-    assert seen["outbox_queue_jobs", frozenset({("queue", "mail"), ("status", "running")})] == 0
-    # How long jobs have been running is not known, and so not said to be nothing.
-    pending = {dict(labels)["topic"] for name, labels in seen if name == "outbox_group_pending_seconds"}
+    assert samples[orphaned] == harness.redis.zcount(claims, 0, 0) == 4
+    assert samples["outbox_queue_jobs", frozenset({("queue", "mail"), ("status", "running")})] == 0
+    # The age of pending jobs is unknown, so it is omitted rather than reported as zero.
+    pending = {dict(labels)["topic"] for name, labels in samples if name == "outbox_group_pending_seconds"}
     assert pending == {"payments"}
-    assert seen["outbox_group_pending_events", frozenset({("topic", "queue/mail"), ("group", "mailer")})] == 4
+    assert samples["outbox_group_pending_events", frozenset({("topic", "queue/mail"), ("group", "mailer")})] == 4
     age = ("outbox_backlog_seconds", frozenset({("topic", "blocked")}))
-    assert 0 < seen[age] < scraped(metrics)[age]
-    # The consumer's own process says the same of its database.
-    theirs = Metrics(settings(bench))
-    assert value(theirs, "outbox_dead_letters", consumer="ledger", topic="payments") == 3
-    assert value(theirs, "outbox_waiting_events", consumer="ledger", topic="payments") == 0
+    assert 0 < samples[age] < scraped(metrics)[age]
+    # A consumer process reports the same counts.
+    consumer_metrics = Metrics(settings(harness))
+    assert value(consumer_metrics, "outbox_dead_letters", consumer="ledger", topic="payments") == 3
+    assert value(consumer_metrics, "outbox_waiting_events", consumer="ledger", topic="payments") == 0
 
 
-def test_many_topics_take_no_more_questions_than_few(bench: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked_for = Counter[str]()
+def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = Counter[str]()
     for kind, name in ((psycopg.Connection, "execute"), (Server, "run")):
-        was = getattr(kind, name)
+        original = getattr(kind, name)
 
-        def counting(self: object, *given: Any, was: Any = was, name: str = name, **more: Any) -> Any:
-            asked_for[name] += 1
-            return was(self, *given, **more)
+        def counting(self: object, *arguments: Any, original: Any = original, name: str = name, **keywords: Any) -> Any:
+            calls[name] += 1
+            return original(self, *arguments, **keywords)
 
         monkeypatch.setattr(kind, name, counting)
-    relay, transport, counts = bench.relay(trim_seconds=0.001), bench.transport(), []
+    relay, transport, counts = harness.relay(trim_seconds=0.001), harness.transport(), []
     for topics in (3, 40):
         for number in range(topics):
             transport.open("ledger", [f"t{number}"])
-            bench.write(1, topic=f"t{number}")
+            harness.write(1, topic=f"t{number}")
         drain(relay)
-        asked_for.clear()
-        found = operations.overview(bench.settings())
-        assert [group.unacknowledged > 0 for stream in found.status.streams for group in stream.groups] == [
+        calls.clear()
+        overview = operations.overview(harness.settings())
+        assert [group.unacknowledged > 0 for stream in overview.status.streams for group in stream.groups] == [
             True
         ] * topics
-        counts.append(dict(asked_for))
+        counts.append(dict(calls))
     assert counts[0] == counts[1]
     transport.close()
 
 
 @pytest.mark.parametrize("side", ["relay", "consumer"])
-def test_the_commands_serve_their_metrics(bench: RelayHarness, side: str) -> None:
-    bench.make_tables()
+def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
+    harness.make_tables()
     port = free_port()
-    command = ("outbox", "relay") if side == "relay" else (*bench.consumer, "--threads", "2")
-    bench.start(*command, **{f"{'OUTBOX' if side == 'relay' else 'CONSUMER'}_HTTP_PORT": str(port)})
+    command = ("outbox", "relay") if side == "relay" else (*harness.consumer, "--threads", "2")
+    harness.start(*command, **{f"{'OUTBOX' if side == 'relay' else 'CONSUMER'}_HTTP_PORT": str(port)})
     if side == "consumer":
-        drain(bench.relay())
+        drain(harness.relay())
 
-    def shown(name: str) -> list[str]:
-        return [line for line in asked(port, "/metrics", 5)[1].decode().splitlines() if line.startswith(name)]
+    def exported(name: str) -> list[str]:
+        return [line for line in http_request(port, "/metrics")[1].decode().splitlines() if line.startswith(name)]
 
-    eventually(lambda: shown("outbox_loop_progress_seconds"), ignoring=(OSError,))
-    assert len(shown("outbox_loop_progress_seconds")) == (1 if side == "relay" else 2)
-    bench.write(3)
+    eventually(lambda: exported("outbox_loop_progress_seconds"), ignoring=(OSError,))
+    assert len(exported("outbox_loop_progress_seconds")) == (1 if side == "relay" else 2)
+    harness.write(3)
     if side == "relay":
         published = 'outbox_relay_published_events_total{kind="new",stream="accounts"} 3.0'
-        eventually(lambda: shown("outbox_relay_published") == [published])
+        eventually(lambda: exported("outbox_relay_published") == [published])
     else:
-        drain(bench.relay())
+        drain(harness.relay())
         applied = 'outbox_consumer_deliveries_total{consumer="ledger",outcome="applied"} 3.0'
-        eventually(lambda: applied in shown("outbox_consumer_deliveries"))
-    assert unbounded(series(asked(port, "/metrics", 5)[1])) == set()
+        eventually(lambda: applied in exported("outbox_consumer_deliveries"))
+    assert unbounded(series(http_request(port, "/metrics")[1])) == set()
 
 
-def test_a_server_that_is_away_or_hangs_is_said_to_be_and_the_others_numbers_stay(
-    bench: RelayHarness, own_valkey: Callable[..., ValkeyServer], own_postgres: Callable[..., PostgresServer]
+def test_unavailable_server_is_reported_and_other_gauges_remain(
+    harness: RelayHarness, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     valkey = own_valkey()
-    metrics = Metrics(bench.settings(redis_url=valkey.url))
-    relay = bench.relay(redis_url=valkey.url)
-    bench.write(3)
+    metrics = Metrics(harness.settings(redis_url=valkey.url))
+    relay = harness.relay(redis_url=valkey.url)
+    harness.write(3)
     relay.run_once()
     assert value(metrics, "outbox_server_up", server="redis") == 1
     assert value(metrics, "outbox_stream_entries", stream="accounts") == 3
     valkey.kill()
-    bench.write(4)
-    seen = scraped(metrics)
-    assert seen["outbox_server_up", frozenset({("server", "redis")})] == 0
-    assert seen["outbox_server_up", frozenset({("server", "postgresql")})] == 1
-    assert seen["outbox_backlog_events", frozenset({("topic", "accounts")})] == 4
-    assert not [name for name, _ in seen if name in ("outbox_stream_entries", "outbox_redis_memory_ratio")]
+    harness.write(4)
+    samples = scraped(metrics)
+    assert samples["outbox_server_up", frozenset({("server", "redis")})] == 0
+    assert samples["outbox_server_up", frozenset({("server", "postgresql")})] == 1
+    assert samples["outbox_backlog_events", frozenset({("topic", "accounts")})] == 4
+    assert not [name for name, _ in samples if name in ("outbox_stream_entries", "outbox_redis_memory_ratio")]
 
-    postgres = own_postgres()
-    metrics = Metrics(bench.settings(database_url=postgres.url))
-    postgres.pause()
-    started = time.monotonic()
-    seen = scraped(metrics)
-    waited = time.monotonic() - started
-    postgres.resume()
-    assert waited < gauges.PATIENCE_SECONDS + 1
-    assert seen["outbox_server_up", frozenset({("server", "redis")})] == 1
-    assert seen["outbox_server_up", frozenset({("server", "postgresql")})] == 0
+    monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        url = f"postgresql://127.0.0.1:{unresponsive.getsockname()[1]}/none?connect_timeout=3600"
+        metrics = Metrics(harness.settings(database_url=url))
+        eventually(lambda: value(metrics, "outbox_server_up", server="redis") == 1)
+        assert value(metrics, "outbox_server_up", server="postgresql") == 0

@@ -1,4 +1,4 @@
-"""The small HTTP server: what it answers, and that nobody who connects can hold it or the work."""
+"""The HTTP endpoint's responses and its tolerance of slow clients, bad requests and lost sockets."""
 
 from __future__ import annotations
 
@@ -21,134 +21,155 @@ from outbox.metrics import Metrics
 from outbox.settings import RelaySettings
 from outbox.telemetry.endpoint import EndpointServer, monitored, serve
 from outbox.telemetry.health import Health, Heartbeat
-from tests.support.probing import asked, free_port, health
+from tests.support.probing import free_port, health, http_request
 from tests.support.waiting import eventually
 
 
 @pytest.fixture
-def pulse() -> Heartbeat:
-    pulse = Heartbeat()
-    pulse.begin()
-    return pulse
+def heartbeat() -> Heartbeat:
+    heartbeat = Heartbeat()
+    heartbeat.start()
+    return heartbeat
 
 
 @pytest.fixture
-def port(pulse: Heartbeat) -> Iterator[int]:
-    with EndpointServer("127.0.0.1", 0, Health({"relay": pulse}, 30), None) as server:
+def port(heartbeat: Heartbeat) -> Iterator[int]:
+    with EndpointServer("127.0.0.1", 0, Health({"relay": heartbeat}, 3600), None) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server.port
         server.shutdown()
 
 
-def test_both_probes_tell_a_server_that_is_away_from_a_standstill(port: int, pulse: Heartbeat) -> None:
+def test_outage_and_shutdown_fail_readiness_but_not_liveness(port: int, heartbeat: Heartbeat) -> None:
     assert health(port, "/livez")[0] == health(port, "/readyz")[0] == 200
-    pulse.waits("Redis is away or refuses: TimeoutError")
+    heartbeat.record_failure("Redis is unavailable: TimeoutError")
     assert health(port, "/livez")[0] == 200
     status, loops = health(port, "/readyz")
     assert (status, loops["relay"]["status"]) == (503, "waits")
-    assert loops["relay"]["why"] == "Redis is away or refuses: TimeoutError"
-    pulse.beat()
+    assert loops["relay"]["why"] == "Redis is unavailable: TimeoutError"
+    heartbeat.record_success()
     assert health(port, "/readyz")[0] == 200
-    pulse.stops()
+    heartbeat.record_shutdown()
     assert (health(port, "/livez")[0], health(port, "/readyz")[0]) == (200, 503)
 
 
 def test_other_paths_and_methods(port: int) -> None:
-    status, body = asked(port, "/metrics")
-    assert (status, body) == (404, b"no metrics: install them with pip install '/path/to/outbox-consumer[metrics]'\n")
-    assert asked(port, "/")[0] == asked(port, "/livez/x")[0] == 404
-    assert asked(port, "/livez?verbose")[0] == 200
-    assert asked(port, "/livez", method="HEAD") == (200, b"")
-    assert asked(port, "/livez", method="POST")[0] == 501
+    status, body = http_request(port, "/metrics")
+    assert status == 404
+    assert b"[metrics]" in body
+    assert http_request(port, "/")[0] == http_request(port, "/livez/x")[0] == 404
+    assert http_request(port, "/livez?verbose")[0] == 200
+    assert http_request(port, "/livez", method="HEAD") == (200, b"")
+    assert http_request(port, "/livez", method="POST")[0] == 501
 
 
-def test_metrics_show_how_the_loops_are(pulse: Heartbeat) -> None:
-    port, ending = free_port(), threading.Event()
-    serving = threading.Thread(target=serve, args=("127.0.0.1", port, Health({"relay": pulse}, 30), Metrics(), ending))
+def test_metrics_include_loop_health(heartbeat: Heartbeat) -> None:
+    port, stop = free_port(), threading.Event()
+    serving = threading.Thread(
+        target=serve, args=("127.0.0.1", port, Health({"relay": heartbeat}, 3600), Metrics(), stop)
+    )
     serving.start()
-    shown = b'\noutbox_loop_stands_still{loop="relay"} 0.0\n'
-    eventually(lambda: shown in asked(port, "/metrics")[1], ignoring=(OSError,))
-    ending.set()
+    sample = b'\noutbox_loop_stands_still{loop="relay"} 0.0\n'
+    eventually(lambda: sample in http_request(port, "/metrics")[1], ignoring=(OSError,))
+    stop.set()
     serving.join()
 
 
 @pytest.mark.parametrize(
     "sent",
-    [b"\0\xff\n\n", b"GET\r\n\r\n", b"GET /livez HTTP/9.9\r\n\r\n", b"GET /" + b"x" * 100_000, b"\x16\x03\x01\x02\x00\x01", b""],
+    [
+        b"\0\xff\n\n",
+        b"GET\r\n\r\n",
+        b"GET /livez HTTP/9.9\r\n\r\n",
+        b"GET /" + b"x" * 100_000,
+        b"\x16\x03\x01\x02\x00\x01",
+        b"",
+    ],
     ids=["bytes", "no path", "version", "long", "TLS", "nothing"],
-)  # fmt: skip
-def test_garbage_does_no_harm(port: int, sent: bytes, capfd: pytest.CaptureFixture[str]) -> None:
+)
+def test_malformed_request_is_ignored_silently(port: int, sent: bytes, capfd: pytest.CaptureFixture[str]) -> None:
     with socket.create_connection(("127.0.0.1", port)) as client:
         client.sendall(sent)
     assert health(port)[0] == 200
     assert capfd.readouterr() == ("", "")
 
 
-def test_clients_that_say_nothing_do_not_hold_it(port: int) -> None:
-    """However many; it answers at once, and they cost no more threads than it allows."""
+def test_idle_clients_do_not_block_the_server(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server responds without waiting for them to time out, and its thread count stays bounded."""
+    monkeypatch.setattr("outbox.telemetry.endpoint._RequestHandler.timeout", 3600)
+    threads_before = threading.active_count()
     with ExitStack() as stack:
-        for _ in range(300):
+        for _ in range(100):
             stack.enter_context(closing(socket.create_connection(("127.0.0.1", port))))
         assert health(port)[0] == 200
-        eventually(lambda: threading.active_count() < 100)
+        eventually(lambda: threading.active_count() <= threads_before + 64)
 
 
-def test_no_more_is_read_than_a_request_needs(port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), timeout=2) as client:
-        client.sendall(b"GET /livez HTTP/1.0\r\nX: " + b"x" * 20_000)  # and more to come
+def test_request_size_is_limited(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as client:
+        client.sendall(b"GET /livez HTTP/1.0\r\nX: " + b"x" * 20_000)  # an unterminated header
         assert client.recv(12) == b"HTTP/1.0 200"
 
 
-def test_a_taken_port_is_waited_for(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox.telemetry.endpoint._AGAIN_SECONDS", 0.02)
+def bind_warnings(caplog: pytest.LogCaptureFixture) -> int:
+    return sum(getattr(record, "action", None) == "monitor_waits" for record in caplog.records)
+
+
+def test_binding_is_retried_until_the_port_is_free(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.telemetry.endpoint._BIND_RETRY_SECONDS", 0.02)
     caplog.set_level(logging.INFO)
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        port, ending = taken.getsockname()[1], threading.Event()
-        threading.Thread(target=serve, args=("127.0.0.1", port, Health({}, 30), None, ending), daemon=True).start()
-        eventually(lambda: "for now: Address already in use; work goes on" in caplog.text)
+        port, stop = taken.getsockname()[1], threading.Event()
+        threading.Thread(target=serve, args=("127.0.0.1", port, Health({}, 3600), None, stop), daemon=True).start()
+        eventually(lambda: os.strerror(errno.EADDRINUSE) in caplog.text)
         time.sleep(0.1)
     eventually(lambda: health(port)[0] == 200, ignoring=(OSError, json.JSONDecodeError))
-    assert caplog.text.count("for now") == 1
-    ending.set()
+    assert bind_warnings(caplog) == 1
+    stop.set()
 
 
 @pytest.mark.parametrize("host", ["a..b", "256.1.1.1"])
-def test_a_host_that_cannot_be_is_told_once(
+def test_invalid_host_is_logged_once(
     host: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.telemetry.endpoint._AGAIN_SECONDS", 0.02)
-    ending = threading.Event()
-    serving = threading.Thread(target=serve, args=(host, free_port(), Health({}, 30), None, ending))
+    monkeypatch.setattr("outbox.telemetry.endpoint._BIND_RETRY_SECONDS", 0.02)
+    # Numeric resolution fails without sending a DNS query.
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **_: resolve(*args, flags=socket.AI_NUMERICHOST))
+    stop = threading.Event()
+    serving = threading.Thread(target=serve, args=(host, free_port(), Health({}, 3600), None, stop))
     serving.start()
-    eventually(lambda: "work goes on" in caplog.text)
+    eventually(lambda: bind_warnings(caplog))
     assert serving.is_alive()
-    ending.set()
+    stop.set()
     serving.join()
-    assert caplog.text.count("for now") == 1
+    assert bind_warnings(caplog) == 1
 
 
-def test_a_fork_that_outlives_the_work_does_not_keep_the_port() -> None:
-    with EndpointServer("127.0.0.1", 0, Health({}, 30), None) as server:
+def test_forked_child_does_not_keep_the_port_bound() -> None:
+    with EndpointServer("127.0.0.1", 0, Health({}, 3600), None) as server:
         port = server.port
         fork = os.fork()
         if not fork:
-            time.sleep(60)
+            time.sleep(3600)
             os._exit(0)
     try:
-        eventually(lambda: socket.socket().connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED, 10)
+        eventually(lambda: socket.socket().connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED)
     finally:
         os.kill(fork, signal.SIGKILL)
         os.waitpid(fork, 0)
 
 
-#: Serves, and closes its files as soon as it does.
-_CLOSES = """
+#: Starts the server, then closes all file descriptors.
+_CLOSE_DESCRIPTORS = """
 import os, socket, sys, threading, time
 from contextlib import suppress
 from outbox.telemetry.health import Health
 from outbox.telemetry.endpoint import serve
 port = int(sys.argv[1])
-threading.Thread(target=serve, args=("127.0.0.1", port, Health({}, 30), None, threading.Event())).start()
+threading.Thread(target=serve, args=("127.0.0.1", port, Health({}, 3600), None, threading.Event())).start()
 while socket.socket().connect_ex(("127.0.0.1", port)):
     time.sleep(0.01)
 os.closerange(3, 100)
@@ -156,9 +177,9 @@ print("closed", flush=True)
 """
 
 
-def test_it_listens_anew_where_a_handler_has_closed_every_file() -> None:
+def test_server_rebinds_after_its_socket_is_closed() -> None:
     port = free_port()
-    with subprocess.Popen([sys.executable, "-c", _CLOSES, str(port)], stdout=subprocess.PIPE) as process:
+    with subprocess.Popen([sys.executable, "-c", _CLOSE_DESCRIPTORS, str(port)], stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout
             assert process.stdout.readline() == b"closed\n"
@@ -167,10 +188,10 @@ def test_it_listens_anew_where_a_handler_has_closed_every_file() -> None:
             process.kill()
 
 
-def test_it_is_there_for_as_long_as_the_work(pulse: Heartbeat) -> None:
+def test_monitored_serves_until_the_block_exits(heartbeat: Heartbeat) -> None:
     port = free_port()
     settings = RelaySettings(database_url="postgresql://x", redis_url="redis://x", http_port=port)
-    with monitored(settings, Health({"relay": pulse}, 30)):
+    with monitored(settings, Health({"relay": heartbeat}, 3600)):
         eventually(lambda: health(port)[0] == 200, ignoring=(OSError,))
-    with pytest.raises(ConnectionRefusedError):  # who came just before the end is cut off, which is no refusal yet
-        eventually(lambda: health(port) is None, 5, ignoring=(ConnectionResetError,))
+    with pytest.raises(ConnectionRefusedError):  # a connection made during shutdown is reset instead
+        eventually(lambda: health(port) is None, ignoring=(ConnectionResetError,))

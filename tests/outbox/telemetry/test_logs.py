@@ -1,4 +1,4 @@
-"""Lines of the log: text, or one JSON object each; never a password."""
+"""Text and JSON log output, redaction, and logging from several processes."""
 
 from __future__ import annotations
 
@@ -30,25 +30,44 @@ def record(message: str, *arguments: object, error: BaseException | None = None,
     )
 
 
-def test_a_line_is_one_json_object_with_what_the_record_has() -> None:
+def test_json_line_contains_all_record_fields() -> None:
     event_id = uuid.uuid4()
-    made = record(
-        "failed: %s", "a\nb", action="handler_failed", event_id=event_id, attempts=3, ids=["x", event_id], share=0.5,
-        odd=math.inf, time="its own", none=None, lone="\ud800",
-    )  # fmt: skip
-    line = JsonFormatter().format(made)
+    entry = record(
+        "failed: %s",
+        "a\nb",
+        action="handler_failed",
+        event_id=event_id,
+        attempts=3,
+        ids=["x", event_id],
+        share=0.5,
+        odd=math.inf,
+        time="its own",
+        none=None,
+        lone="\ud800",
+    )
+    line = JsonFormatter().format(entry)
     assert "\n" not in line
-    found = json.loads(line, parse_constant=lambda name: pytest.fail(f"{name} is no JSON"))
-    assert datetime.fromisoformat(found.pop("time")) == datetime.fromtimestamp(made.created, UTC)
-    assert found == {
-        "level": "ERROR", "logger": "consumer.x", "message": "failed: a\nb", "process": os.getpid(),
-        "thread": "MainThread", "action": "handler_failed", "event_id": str(event_id), "attempts": 3,
-        "ids": ["x", str(event_id)], "share": 0.5, "odd": "inf", "none": None, "lone": "\\ud800",
-    }  # fmt: skip
+    fields = json.loads(line, parse_constant=lambda name: pytest.fail(f"{name} is no JSON"))
+    assert datetime.fromisoformat(fields.pop("time")) == datetime.fromtimestamp(entry.created, UTC)
+    assert fields == {
+        "level": "ERROR",
+        "logger": "consumer.x",
+        "message": "failed: a\nb",
+        "process": os.getpid(),
+        "thread": "MainThread",
+        "action": "handler_failed",
+        "event_id": str(event_id),
+        "attempts": 3,
+        "ids": ["x", str(event_id)],
+        "share": 0.5,
+        "odd": "inf",
+        "none": None,
+        "lone": "\\ud800",
+    }
 
 
 def failure() -> BaseException:
-    """An error with a chain that quotes an address, one part by another URL than ours."""
+    """Return a chained exception that quotes a registered and an unregistered password."""
     try:
         try:
             raise ConnectionError(f"postgresql://u:{PASSWORD}@h/d")
@@ -59,18 +78,18 @@ def failure() -> BaseException:
 
 
 @pytest.mark.parametrize("formatter", [JsonFormatter(), TextFormatter()])
-def test_o_95_no_line_has_a_password(formatter: logging.Formatter) -> None:
+def test_o_95_passwords_are_redacted(formatter: logging.Formatter) -> None:
     remember(PASSWORD)
-    made = record(
+    entry = record(
         "to %s", f"redis://:{PASSWORD}@h", error=failure(), url=f"redis://:{PASSWORD}@h", all=[{PASSWORD: PASSWORD}]
     )
-    line = formatter.format(made)
+    line = formatter.format(entry)
     assert "S3cr3t" not in line
     assert "Traceback" in line
     assert "RuntimeError: it was ***, or redis://:***@h" in line
 
 
-def test_what_an_error_quotes_is_no_command_and_no_other_record() -> None:
+def test_quoted_text_cannot_control_the_terminal_or_forge_a_record() -> None:
     quoted = "\x1b[2J\r\x9b31m\n2026-12-17 07:00:00,000 ERROR outbox: all is lost"
     formatter = TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     first, *others = formatter.format(record("failed: %s", quoted, error=ValueError(quoted))).split("\n")
@@ -80,19 +99,19 @@ def test_what_an_error_quotes_is_no_command_and_no_other_record() -> None:
 
 
 @pytest.mark.parametrize("formatter", [JsonFormatter(), TextFormatter()])
-def test_a_payload_in_an_error_does_not_fill_the_log(formatter: logging.Formatter) -> None:
+def test_long_exception_is_truncated(formatter: logging.Formatter) -> None:
     line = formatter.format(record("failed", error=ValueError("begins" + "x" * 2**20 + "ends")))
     assert len(line) < 25_000
     assert "ValueError: begins" in line
     assert "ends" in line
 
 
-#: Two forks and two threads of each write lines that are longer than a pipe takes at once.
-_MANY = """
+#: Two processes with two threads each write lines longer than an atomic pipe write.
+_CONCURRENT_WRITERS = """
 import logging, os, threading
 from outbox.telemetry.logs import LogFormat, configure_logging
 configure_logging("info", LogFormat.JSON)
-configure_logging("info", LogFormat.JSON, processes=2, again=True)
+configure_logging("info", LogFormat.JSON, processes=2, force=True)
 log = logging.getLogger("consumer")
 def work():
     for n in range(50):
@@ -106,43 +125,48 @@ if children[0]: os.waitpid(children[0], 0)
 
 
 def test_processes_and_threads_write_whole_lines() -> None:
-    done = subprocess.run([sys.executable, "-c", _MANY], cwd=ROOT, capture_output=True, text=True, check=True)
-    lines = [json.loads(line) for line in done.stderr.splitlines()]
+    result = subprocess.run(
+        [sys.executable, "-c", _CONCURRENT_WRITERS], cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    lines = [json.loads(line) for line in result.stderr.splitlines()]
     assert len(lines) == 200
     assert len({(line["process"], line["thread"]) for line in lines}) == 4
 
 
-def test_who_closes_every_file_can_still_log() -> None:
+def test_logging_survives_closed_file_descriptors() -> None:
     code = (
-        "import logging, os; from outbox.telemetry.logs import configure_logging; configure_logging('info', processes=2); "
-        "os.closerange(3, 100); logging.getLogger('consumer').info('goes on'); print('done')"
+        "import logging, os; from outbox.telemetry.logs import configure_logging; "
+        "configure_logging('info', processes=2); "
+        "os.closerange(3, 100); logging.getLogger('consumer').info('still logging'); print('done')"
     )
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, "done\n")
-    assert done.stderr.endswith("goes on\n")
+    result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (0, "done\n")
+    assert result.stderr.endswith("still logging\n")
 
 
-#: Its fork is frozen while it has the turn to write.
+#: The child is stopped while it holds the log lock. Waiting for the lock on every line would take 400 seconds.
 _FROZEN = """
 import fcntl, logging, os, signal
 from outbox.telemetry.logs import configure_logging
+from outbox.telemetry import logs
+logs._LOCK_TIMEOUT_SECONDS = 0.2
 configure_logging("info", processes=2)
 if not (fork := os.fork()):
-    fcntl.lockf(logging.getLogger().handlers[0]._turn, fcntl.LOCK_EX)
+    fcntl.lockf(logging.getLogger().handlers[0]._lock_file, fcntl.LOCK_EX)
     os.kill(os.getpid(), signal.SIGSTOP)
 os.waitpid(fork, os.WUNTRACED)
-for n in range(20):
+for n in range(2000):
     logging.getLogger("consumer").info("line %d", n)
 os.kill(fork, signal.SIGKILL)
 """
 
 
-def test_a_process_that_is_frozen_does_not_hold_up_the_others_lines() -> None:
+def test_frozen_lock_holder_does_not_block_logging() -> None:
     command = [sys.executable, "-c", _FROZEN]
     with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True) as process:
         try:
-            _, lines = process.communicate(timeout=10)
+            _, lines = process.communicate(timeout=60)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    assert lines.count(" line ") == 20
+    assert lines.count(" line ") == 2000

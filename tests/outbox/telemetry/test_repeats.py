@@ -1,39 +1,39 @@
-"""What is counted, and told, of things that happen over and over."""
+"""Rate limiting of repeated log messages."""
 
 from __future__ import annotations
 
 from outbox.telemetry.repeats import RepeatLimiter
 
 
-def test_a_few_are_told_and_the_others_counted_once_a_minute() -> None:
+def test_occurrences_beyond_the_limit_are_summarized_once_per_minute() -> None:
     now = 0.0
-    repeats = RepeatLimiter(3, lambda: now)
-    assert [repeats.meet(("paid", "OSError"), str(n)) for n in range(10)] == list(range(1, 11))
-    repeats.meet(("paid", "ValueError"))
+    limiter = RepeatLimiter(3, lambda: now)
+    assert [limiter.record(("paid", "OSError"), str(n)) for n in range(10)] == list(range(1, 11))
+    limiter.record(("paid", "ValueError"))
     now = 59.0
-    assert repeats.more() == []
+    assert limiter.take_summaries() == []
     now = 60.0
-    assert repeats.more() == [(("paid", "OSError"), 7, "9")]
-    assert repeats.meet(("paid", "OSError"), "10") == 11
-    assert repeats.more() == []
+    assert limiter.take_summaries() == [(("paid", "OSError"), 7, "9")]
+    assert limiter.record(("paid", "OSError"), "10") == 11
+    assert limiter.take_summaries() == []
     now = 120.0
-    assert repeats.more() == [(("paid", "OSError"), 1, "10")]
-    now = 180.0  # a minute without any
-    assert repeats.more() == []
-    assert repeats.meet(("paid", "OSError")) == 1
+    assert limiter.take_summaries() == [(("paid", "OSError"), 1, "10")]
+    now = 180.0  # an idle minute
+    assert limiter.take_summaries() == []
+    assert limiter.record(("paid", "OSError")) == 1
 
 
-def test_nothing_is_forgotten_at_the_end() -> None:
-    repeats = RepeatLimiter(3)
+def test_flush_reports_unfinished_intervals() -> None:
+    limiter = RepeatLimiter(3)
     for _ in range(5):
-        repeats.meet(("paid", "OSError"), "x")
-    assert repeats.more(at_once=True) == [(("paid", "OSError"), 2, "x")]
-    assert repeats.more(at_once=True) == []
+        limiter.record(("paid", "OSError"), "x")
+    assert limiter.take_summaries(flush=True) == [(("paid", "OSError"), 2, "x")]
+    assert limiter.take_summaries(flush=True) == []
 
 
-def test_of_very_many_kinds_the_last_are_taken_together() -> None:
-    repeats = RepeatLimiter(3)
-    assert max(repeats.meet((str(n), "OSError")) for n in range(1000)) == 1
-    assert [repeats.meet((str(n), "OSError")) for n in range(1000, 1005)] == [1, 2, 3, 4, 5]
-    assert repeats.meet(("0", "OSError")) == 2
-    assert [number for _, number, _ in repeats.more(at_once=True)] == [2]
+def test_excess_keys_share_one_counter() -> None:
+    limiter = RepeatLimiter(3)
+    assert max(limiter.record((str(n), "OSError")) for n in range(1000)) == 1
+    assert [limiter.record((str(n), "OSError")) for n in range(1000, 1005)] == [1, 2, 3, 4, 5]
+    assert limiter.record(("0", "OSError")) == 2
+    assert [number for _, number, _ in limiter.take_summaries(flush=True)] == [2]

@@ -1,4 +1,4 @@
-"""One trace from the producer through the relay to the handler, and nothing that tracing could break."""
+"""Trace propagation from producer to handler, and isolation from tracing failures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from consumer.processing.outcomes import Outcome
 from outbox import Event, Job, jobs, record, record_async
 from outbox.envelope import MAX_HEADERS
 from outbox.errors import TransportError
-from outbox.telemetry import tracing as otel
+from outbox.telemetry import tracing
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.stream_harness import StreamHarness
 from tests.support.waiting import eventually
@@ -38,7 +39,7 @@ TOPIC = "accounts"
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
-    """What is exported; OpenTelemetry is set up for this test alone."""
+    """The exported spans of a tracer provider that is installed for one test."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
@@ -46,7 +47,7 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarness]:
+def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarness]:
     with ExitStack() as stack:
         yield StreamHarness(database_url, redis_url, prefix, stack)
 
@@ -59,7 +60,7 @@ def tracer() -> trace.Tracer:
     return trace.get_tracer("the application")
 
 
-def named(spans: InMemorySpanExporter, name: str) -> list[ReadableSpan]:
+def spans_named(spans: InMemorySpanExporter, name: str) -> list[ReadableSpan]:
     return [span for span in spans.get_finished_spans() if span.name == name]
 
 
@@ -67,8 +68,8 @@ def links(span: ReadableSpan) -> list[int]:
     return [link.context.span_id for link in span.links]
 
 
-def consume(site: StreamHarness, consumer: Consumer, wanted: int, **options: Any) -> None:
-    worker, done = site.worker(consumer, **options), list[Outcome]()
+def consume(harness: StreamHarness, consumer: Consumer, wanted: int, **options: Any) -> None:
+    worker, done = harness.worker(consumer, **options), list[Outcome]()
 
     def enough() -> bool:
         done.extend(worker.run_once().elements())
@@ -77,52 +78,57 @@ def consume(site: StreamHarness, consumer: Consumer, wanted: int, **options: Any
     eventually(enough)
 
 
-def headers(site: StreamHarness) -> list[dict[str, str]]:
-    return [row[0] or {} for row in site.sql.execute("SELECT headers FROM public.outbox ORDER BY position").fetchall()]
+def headers(harness: StreamHarness) -> list[dict[str, str]]:
+    return [
+        row[0] or {} for row in harness.sql.execute("SELECT headers FROM public.outbox ORDER BY position").fetchall()
+    ]
 
 
-def test_one_trace_from_the_producer_through_the_relay_to_the_handler(
-    site: StreamHarness, spans: InMemorySpanExporter
-) -> None:
-    """And on to what the handler records."""
+def test_trace_spans_producer_relay_and_handler(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
+    """The trace continues into events that the handler records."""
     shop = Consumer("shop", topics=[TOPIC])
 
     @shop.on("credited")
     def credit(event: Any, session: Session) -> None:
-        with tracer().start_as_current_span("its own"):
+        with tracer().start_as_current_span("handler span"):
             record(session, Event(topic="receipts", type="sent", payload=1, id=event.derived_id("receipt")))
 
     with tracer().start_as_current_span("request") as request:
-        site.record(recorded := event())
-    site.relay().run_once()
-    consume(site, shop, 1)
-    site.relay().run_once()
+        harness.record(recorded := event())
+    harness.relay().run_once()
+    consume(harness, shop, 1)
+    harness.relay().run_once()
 
-    (publish,), (process,), (own,) = (named(spans, n) for n in (f"publish {TOPIC}", f"process {TOPIC}", "its own"))
-    here = request.get_span_context()
+    (publish,), (process,), (own,) = (
+        spans_named(spans, n) for n in (f"publish {TOPIC}", f"process {TOPIC}", "handler span")
+    )
+    request_context = request.get_span_context()
     for span, kind, name, operation in (
         (publish, SpanKind.CLIENT, "publish", "send"),
         (process, SpanKind.CONSUMER, "process", "process"),
     ):
         assert span.kind is kind
-        assert span.context.trace_id == here.trace_id
+        assert span.context.trace_id == request_context.trace_id
         assert span.parent
-        assert span.parent.span_id == here.span_id
-        assert links(span) == [here.span_id]
+        assert span.parent.span_id == request_context.span_id
+        assert links(span) == [request_context.span_id]
         assert span.status.status_code is StatusCode.UNSET
         group = {"messaging.consumer.group.name": "shop"} if kind is SpanKind.CONSUMER else {}
         assert dict(span.attributes or {}) == group | {
-            "messaging.system": "redis", "messaging.destination.name": TOPIC, "messaging.message.id": str(recorded.id),
-            "messaging.operation.name": name, "messaging.operation.type": operation,
-        }  # fmt: skip
+            "messaging.system": "redis",
+            "messaging.destination.name": TOPIC,
+            "messaging.message.id": str(recorded.id),
+            "messaging.operation.name": name,
+            "messaging.operation.type": operation,
+        }
     assert own.parent
     assert own.parent.span_id == process.context.span_id
-    (receipt,) = named(spans, "publish receipts")
+    (receipt,) = spans_named(spans, "publish receipts")
     assert links(receipt) == [own.context.span_id]
-    assert receipt.context.trace_id == here.trace_id
+    assert receipt.context.trace_id == request_context.trace_id
 
 
-def test_frozen_dataclass_exception_survives_the_span(site: StreamHarness, spans: InMemorySpanExporter) -> None:
+def test_frozen_dataclass_exception_survives_the_span(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     @dataclass(frozen=True)
     class Declined(Exception):
         reason: str
@@ -133,41 +139,43 @@ def test_frozen_dataclass_exception_survives_the_span(site: StreamHarness, spans
     def credit(event: Any, session: Session) -> None:
         raise Declined("limit")
 
-    site.record(event())
-    site.relay().run_once()
-    consume(site, shop, 1)
-    assert site.sql.execute("SELECT reason FROM public.dead_letters").fetchall() == [("rejected",)]
-    (span,) = named(spans, f"process {TOPIC}")
+    harness.record(event())
+    harness.relay().run_once()
+    consume(harness, shop, 1)
+    assert harness.sql.execute("SELECT reason FROM public.dead_letters").fetchall() == [("rejected",)]
+    (span,) = spans_named(spans, f"process {TOPIC}")
     assert (span.attributes or {})["error.type"] == "Declined"
 
 
-def test_a_batch_links_to_all_of_its_events(site: StreamHarness, spans: InMemorySpanExporter) -> None:
-    """As many as the SDK keeps, and every context once; of a lane its number is told."""
+def test_batch_span_links_to_its_events(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
+    """Each context is linked once, up to the SDK's limit. The publish span names the lane."""
     shop, requests = Consumer("shop", topics=[TOPIC]), []
 
     @shop.on_batch("credited")
     def credit(events: Any, session: Session) -> None:
         pass
 
-    with psycopg.connect(site.addresses["database_url"]) as connection:
+    with psycopg.connect(harness.addresses["database_url"]) as connection:
         record(connection, event())
         for _ in range(130):
             with tracer().start_as_current_span("request") as request:
                 record(connection, event(), event())
             requests.append(request.get_span_context().span_id)
-    site.relay(lanes={TOPIC: 2}).run_once()
-    consume(site, shop, 261, lanes={TOPIC: 2})
-    (publish,), process = named(spans, f"publish {TOPIC}"), named(spans, f"process {TOPIC}")
+    harness.relay(lanes={TOPIC: 2}).run_once()
+    consume(harness, shop, 261, lanes={TOPIC: 2})
+    (publish,), process = spans_named(spans, f"publish {TOPIC}"), spans_named(spans, f"process {TOPIC}")
     assert links(publish) == requests[:128]
     assert list(dict.fromkeys(link for span in process for link in links(span)))[:128] == requests[:128]
-    for some in ([publish], process):
-        assert all(span.parent is None and "messaging.message.id" not in (span.attributes or {}) for span in some)
-        assert sum(int(str((span.attributes or {})["messaging.batch.message_count"])) for span in some) == 261
+    for batch_spans in ([publish], process):
+        assert all(
+            span.parent is None and "messaging.message.id" not in (span.attributes or {}) for span in batch_spans
+        )
+        assert sum(int(str((span.attributes or {})["messaging.batch.message_count"])) for span in batch_spans) == 261
     assert publish.attributes
     assert publish.attributes["messaging.destination.partition.id"] in ("0", "1")
 
 
-def test_a_handler_that_fails_has_a_span_that_says_so(site: StreamHarness, spans: InMemorySpanExporter) -> None:
+def test_handler_failure_sets_error_status(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     shop = Consumer("shop", topics=[TOPIC])
 
     @shop.on("credited")
@@ -178,19 +186,19 @@ def test_a_handler_that_fails_has_a_span_that_says_so(site: StreamHarness, spans
     def debit(event: Any, session: Session) -> None:
         session.execute(sqlalchemy.text("SELECT 1/0"))
 
-    site.record(event(), event("debited"))
-    site.relay().run_once()
-    consume(site, shop, 2)
+    harness.record(event(), event("debited"))
+    harness.relay().run_once()
+    consume(harness, shop, 2)
     failed = {
-        span.attributes["error.type"]: span.status for span in named(spans, f"process {TOPIC}") if span.attributes
+        span.attributes["error.type"]: span.status for span in spans_named(spans, f"process {TOPIC}") if span.attributes
     }
     assert failed.keys() == {"ValueError", "DivisionByZero"}
     assert all(status.status_code is StatusCode.ERROR for status in failed.values())
     assert failed["ValueError"].description == "ValueError: to postgresql://u:***@h/d"
-    assert not trace.get_current_span().get_span_context().is_valid, "it has ended"
+    assert not trace.get_current_span().get_span_context().is_valid, "the span must be detached"
 
 
-def test_async_handlers_threads_and_jobs_are_traced(site: StreamHarness, spans: InMemorySpanExporter) -> None:
+def test_async_handlers_and_jobs_are_traced(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     mail = Consumer("mail", queues=["mail"])
 
     @mail.job("send")
@@ -200,27 +208,29 @@ def test_async_handlers_threads_and_jobs_are_traced(site: StreamHarness, spans: 
             pass
 
     with tracer().start_as_current_span("request") as request:
-        site.record(Job(queue="mail", type="send", payload=1))
+        harness.record(Job(queue="mail", type="send", payload=1))
         jobs.enqueue(
-            site.addresses["redis_url"], Job(queue="mail", type="send", payload=2), prefix=site.addresses["key_prefix"]
+            harness.addresses["redis_url"],
+            Job(queue="mail", type="send", payload=2),
+            prefix=harness.addresses["key_prefix"],
         )
-    site.relay().run_once()
-    consume(site, mail, 2)
-    process = named(spans, "process queue/mail")
+    harness.relay().run_once()
+    consume(harness, mail, 2)
+    process = spans_named(spans, "process queue/mail")
     assert len(process) == 2
-    assert len(named(spans, "publish queue/mail")) == 1
+    assert len(spans_named(spans, "publish queue/mail")) == 1
     for number in (1, 2):
-        (own,) = named(spans, f"sends {number}")
+        (own,) = spans_named(spans, f"sends {number}")
         assert own.context.trace_id == request.get_span_context().trace_id
         assert own.parent
         assert own.parent.span_id in {span.context.span_id for span in process}
 
 
-def test_every_kind_of_connection_records_the_context(site: StreamHarness, spans: InMemorySpanExporter) -> None:
-    url = site.addresses["database_url"].replace("postgresql://", "postgresql+psycopg://")
+def test_every_connection_type_records_the_context(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
+    url = harness.addresses["database_url"].replace("postgresql://", "postgresql+psycopg://")
 
     async def asynchronously() -> None:
-        async with await psycopg.AsyncConnection.connect(site.addresses["database_url"]) as connection:
+        async with await psycopg.AsyncConnection.connect(harness.addresses["database_url"]) as connection:
             await record_async(connection, event())
         engine = create_async_engine(url)
         async with engine.begin() as connection:
@@ -229,36 +239,39 @@ def test_every_kind_of_connection_records_the_context(site: StreamHarness, spans
 
     engine = sqlalchemy.create_engine(url)
     with tracer().start_as_current_span("request") as request:
-        site.record(event())
+        harness.record(event())
         with Session(engine) as session, session.begin():
             record(session, event())
         asyncio.run(asynchronously())
     engine.dispose()
-    here = request.get_span_context()
-    found = headers(site)
-    assert [list(each) for each in found] == [["traceparent"]] * 4
-    assert {each["traceparent"][:-3] for each in found} == {f"00-{here.trace_id:032x}-{here.span_id:016x}"}
+    request_context = request.get_span_context()
+    recorded = headers(harness)
+    assert [list(each) for each in recorded] == [["traceparent"]] * 4
+    assert {each["traceparent"][:-3] for each in recorded} == {
+        f"00-{request_context.trace_id:032x}-{request_context.span_id:016x}"
+    }
 
 
-def test_headers_of_the_users_stay_and_there_are_never_too_many(
-    site: StreamHarness, spans: InMemorySpanExporter
-) -> None:
+def test_user_headers_and_the_header_limit_are_preserved(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     own, many = {"traceparent": "mine"}, {f"h{n}": "x" for n in range(MAX_HEADERS)}
     almost = {f"h{n}": "x" for n in range(MAX_HEADERS - 1)}
     state = trace.TraceState([("vendor", "1")])
     context = trace.SpanContext(1, 2, is_remote=True, trace_state=state)
     with trace.use_span(trace.NonRecordingSpan(context)):
-        site.record(event(headers=own), event(headers=many), event(headers=almost), event(headers={"a": "b"}))
-    site.record(event())
+        harness.record(event(headers=own), event(headers=many), event(headers=almost), event(headers={"a": "b"}))
+    harness.record(event())
     traceparent = f"00-{1:032x}-{2:016x}-00"
-    assert headers(site) == [
-        own, many, almost | {"traceparent": traceparent},
-        {"a": "b", "traceparent": traceparent, "tracestate": "vendor=1"}, {},
-    ]  # fmt: skip
+    assert headers(harness) == [
+        own,
+        many,
+        almost | {"traceparent": traceparent},
+        {"a": "b", "traceparent": traceparent, "tracestate": "vendor=1"},
+        {},
+    ]
 
 
-class Broken(SpanProcessor):
-    """Fails wherever it is asked."""
+class FailingProcessor(SpanProcessor):
+    """A span processor that always raises."""
 
     def on_start(self, *_: Any, **__: Any) -> None:
         raise RuntimeError("broken")
@@ -267,15 +280,15 @@ class Broken(SpanProcessor):
         raise RuntimeError("broken")
 
 
-@pytest.mark.parametrize("what", ["processor", "propagator", "provider"])
-def test_broken_tracing_breaks_no_work(
-    site: StreamHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
+@pytest.mark.parametrize("component", ["processor", "propagator", "provider"])
+def test_tracing_failure_does_not_affect_processing(
+    harness: StreamHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, component: str
 ) -> None:
     from opentelemetry.trace.propagation import tracecontext
 
     provider = TracerProvider()
-    monkeypatch.setattr(trace, "_TRACER_PROVIDER", object() if what == "provider" else provider)
-    monkeypatch.setattr(otel, "_muted_until", 0.0)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", object() if component == "provider" else provider)
+    monkeypatch.setattr(tracing, "_muted_until", 0.0)
     shop, applied = Consumer("shop", topics=[TOPIC]), []
     shop.on("credited")(lambda event, session: applied.append(event.id))
     context = trace.SpanContext(1, 2, is_remote=True)
@@ -283,32 +296,32 @@ def test_broken_tracing_breaks_no_work(
     def fail(*_: Any, **__: Any) -> None:
         raise RuntimeError("broken")
 
-    if what == "propagator":
+    if component == "propagator":
         monkeypatch.setattr(tracecontext.TraceContextTextMapPropagator, "inject", fail)
         monkeypatch.setattr(tracecontext.TraceContextTextMapPropagator, "extract", fail)
     with trace.use_span(trace.NonRecordingSpan(context)):
-        site.record(recorded := event(headers={"traceparent": f"00-{1:032x}-{2:016x}-00"}), event())
-    if what == "processor":
-        provider.add_span_processor(Broken())
-    site.relay().run_once()
-    consume(site, shop, 2)
+        harness.record(recorded := event(headers={"traceparent": f"00-{1:032x}-{2:016x}-00"}), event())
+    if component == "processor":
+        provider.add_span_processor(FailingProcessor())
+    harness.relay().run_once()
+    consume(harness, shop, 2)
     assert applied[0] == recorded.id
     assert len(applied) == 2
-    told = [record for record in caplog.records if getattr(record, "action", None) == "tracing_failed"]
-    assert len(told) in ((0, 1) if what == "processor" else (1,)), "once a minute, if the SDK does not"
+    warnings = [record for record in caplog.records if getattr(record, "action", None) == "tracing_failed"]
+    assert len(warnings) in ((0, 1) if component == "processor" else (1,)), "logged once, unless the SDK handles it"
 
 
-def test_a_part_that_is_refused_has_a_span_that_says_so(site: StreamHarness, spans: InMemorySpanExporter) -> None:
-    site.redis.set(site.key(), "x")
-    site.record(event())
-    site.relay().run_once()
-    (publish, *_) = named(spans, f"publish {TOPIC}")
+def test_rejected_publish_sets_error_status(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
+    harness.redis.set(harness.key(), "x")
+    harness.record(event())
+    harness.relay().run_once()
+    (publish, *_) = spans_named(spans, f"publish {TOPIC}")
     assert publish.attributes
     assert publish.attributes["error.type"] == "WRONGTYPE"
     assert publish.status.status_code is StatusCode.ERROR
 
 
-#: Spans are written when their process ends, and no sooner.
+#: A consumer that exports spans only at process exit.
 SHOP = """
 from consumer import Consumer
 from opentelemetry import trace
@@ -326,20 +339,22 @@ def credit(event, connection):
 """
 
 
-def test_processes_of_a_consumer_export_their_last_spans(site: StreamHarness, tmp_path: Path) -> None:
+def test_worker_processes_flush_spans_on_exit(harness: StreamHarness, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
-    site.record(*(event() for _ in range(5)))
-    site.relay().run_once()
+    harness.record(*(event() for _ in range(5)))
+    harness.relay().run_once()
     environment = {
-        "DATABASE_URL": site.addresses["database_url"], "REDIS_URL": site.addresses["redis_url"],
-        "OUTBOX_KEY_PREFIX": site.addresses["key_prefix"], "PYTHONPATH": f"{ROOT}:{tmp_path}",
-    }  # fmt: skip
+        "DATABASE_URL": harness.addresses["database_url"],
+        "REDIS_URL": harness.addresses["redis_url"],
+        "OUTBOX_KEY_PREFIX": harness.addresses["key_prefix"],
+        "PYTHONPATH": f"{ROOT}:{tmp_path}",
+    }
     command = [sys.executable, "-m", "consumer", "run", "shop:shop", "--processes", "2"]
-    with subprocess.Popen(
+    with Child(
         command, env=os.environ | environment, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:
         try:
-            eventually(lambda: site.effects == 5)
+            eventually(lambda: harness.effects == 5)
             process.terminate()
             out, log = process.communicate(timeout=30)
         finally:
@@ -348,8 +363,8 @@ def test_processes_of_a_consumer_export_their_last_spans(site: StreamHarness, tm
     assert "threads_before_fork" not in log
 
 
-def test_errors_of_the_publishing_go_through(spans: InMemorySpanExporter) -> None:
-    @otel.traced
+def test_publish_errors_propagate(spans: InMemorySpanExporter) -> None:
+    @tracing.traced
     def publish(transport: object, parts: object) -> Callable[..., object]:
         raise TransportError("no", "NO")
 
@@ -357,22 +372,22 @@ def test_errors_of_the_publishing_go_through(spans: InMemorySpanExporter) -> Non
         publish(None, [])
 
 
-def test_nothing_is_imported_where_nobody_traces() -> None:
-    """redis-py imports OpenTelemetry where it is installed, so it is kept from that."""
+def test_opentelemetry_is_optional() -> None:
+    """The import is blocked, because redis-py imports OpenTelemetry whenever it is installed."""
     program = """
 import sys
-class No:
+class Blocker:
     def find_spec(self, name, *_):
         if name.partition(".")[0] == "opentelemetry":
             raise ModuleNotFoundError(name)
-sys.meta_path.insert(0, No())
-from outbox.telemetry import tracing as otel
+sys.meta_path.insert(0, Blocker())
+from outbox.telemetry import tracing
 import outbox.relay, consumer.worker
-assert otel.current() == {}
-with otel.handling("c", [], str):
+assert tracing.current_headers() == {}
+with tracing.HandlerSpan("c", [], str):
     pass
-assert otel.traced(lambda transport, parts: parts)(None, 1) == 1
-otel.flush()
+assert tracing.traced(lambda transport, parts: parts)(None, 1) == 1
+tracing.flush()
 assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

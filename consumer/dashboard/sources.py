@@ -1,0 +1,55 @@
+"""The queries behind the status pages."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from consumer.dashboard import summary
+from consumer.dashboard.cache import CachedQuery, History
+from outbox import doctor, operations
+from outbox.operations import rates
+from outbox.operations.trace import Newest, Trace, newest_events, trace
+from outbox.settings import DashboardSettings
+
+#: Time limit for searching the outbox by key, or by an ID without a timestamp.
+_SEARCH_SECONDS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """The data sources of the pages."""
+
+    snapshot: Callable[[rates.StatusSnapshot | None], rates.StatusSnapshot]
+    queues: Callable[[], list[operations.QueueStatus]]
+    findings: Callable[[], list[doctor.Finding]]
+    trace: Callable[[uuid.UUID, bool], Trace]
+    events_by_key: Callable[[str], Newest]
+
+    @classmethod
+    def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
+        """Create sources that query the configured servers."""
+        return cls(
+            lambda previous: rates.look(settings, consumer_schema, previous),
+            lambda: operations.queues(settings, consumer_schema),
+            lambda: doctor.examine(settings, None, consumer_schema),
+            lambda id, payload: trace(settings, id, consumer_schema, payload=payload, search_seconds=_SEARCH_SECONDS),
+            lambda key: newest_events(settings, None, key, search_seconds=_SEARCH_SECONDS),
+        )
+
+
+class StatusCache:
+    """The cached queries that all requests share. Each new snapshot adds a sample to `history`."""
+
+    def __init__(self, sources: Sources, history: History) -> None:
+        self._sources = sources
+        self.history = history
+        self.snapshot = CachedQuery(self._take_snapshot, max_age_seconds=1)
+        self.queues = CachedQuery(sources.queues, max_age_seconds=1)
+        self.findings = CachedQuery(sources.findings, max_age_seconds=60)
+
+    def _take_snapshot(self) -> rates.StatusSnapshot:
+        snapshot = self._sources.snapshot(self.snapshot.cached)
+        self.history.add({stage.name: stage.count for stage in summary.stages(snapshot) if stage.count is not None})
+        return snapshot

@@ -1,0 +1,34 @@
+"""Dashboard fixtures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from consumer import Consumer, Reject
+from outbox import Event, record
+from tests.support.dashboard import UNSAFE_TEXT
+
+
+@pytest.fixture
+def dead_letters(database_url: str, outbox_run: Callable[..., Any]) -> Iterator[psycopg.Connection[Any]]:
+    """A connection to a database in which the consumer `wallet` has dead letters 1 to 3."""
+    wallet = Consumer("wallet", topics=["payments"])
+
+    @wallet.on("payment.received")
+    def reject(event: Any, session: Any) -> None:
+        raise Reject(UNSAFE_TEXT)
+
+    with psycopg.connect(database_url) as connection:
+        events = [
+            Event(topic="payments", type="payment.received", key=f"w{n}", payload={"secret": UNSAFE_TEXT})
+            for n in range(3)
+        ]
+        record(connection, *events)
+        connection.commit()
+        outbox_run(wallet)
+        connection.autocommit = True
+        yield connection

@@ -1,0 +1,70 @@
+"""The dashboard's status pages."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from dataclasses import replace
+from typing import Any
+
+from consumer.dashboard.sources import Sources
+from outbox.errors import TransportUnavailable
+from outbox.operations.rates import StatusSnapshot
+from tests.support.dashboard import (
+    client,
+    empty_trace,
+    events_by_key,
+    log_in,
+    snapshot,
+)
+
+
+def test_untrusted_text_is_escaped() -> None:
+    browser = log_in(client())
+    for path in ("/", "/topics"):
+        page = browser.get(path).text
+        assert "&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;\\u202e\\x1b[31m" in page
+        assert "<script>" not in page
+        assert "\u202e" not in page
+
+
+def test_pages_report_unavailable_servers_without_blocking() -> None:
+    release = threading.Event()
+
+    def hangs(*_: object) -> Any:
+        release.wait(3600)
+        raise TransportUnavailable("timed out", "TimeoutError")
+
+    def refuses() -> Any:
+        raise TransportUnavailable("connection refused", "ConnectionError")
+
+    browser = log_in(client(sources=Sources(hangs, refuses, hangs, empty_trace, events_by_key)))
+    pages = {path: browser.get(path) for path in ("/", "/", "/topics", "/jobs/")}
+    assert {page.status_code for page in pages.values()} == {200}
+    assert "no response" in pages["/topics"].text
+    assert "connection refused" in pages["/jobs/"].text
+    response = browser.get("/dead/")
+    assert (response.status_code, "PostgreSQL" in response.text) == (503, True)
+    release.set()
+
+
+def test_long_topic_lists_show_the_oldest_backlogs() -> None:
+    def many(_previous: StatusSnapshot | None) -> StatusSnapshot:
+        found = snapshot(None)
+        topics = {f"topic-{n}": (1, float(n == 777)) for n in range(1000)}
+        return replace(found, found=replace(found.found, status=replace(found.found.status, unsealed=topics)))
+
+    browser = log_in(client(sources=Sources(many, list, list, empty_trace, events_by_key)))
+    overview = browser.get("/").text
+    assert "topic-777" in overview
+    assert "981 more" in overview
+    assert len(browser.get("/topics").text) < 200_000
+    assert browser.get("/topics?search=topic-99").text.count('class="topic"') == 11
+
+
+def test_event_is_found_by_key() -> None:
+    browser = log_in(client())
+    page = browser.get("/event?id=9").text
+    assert f'href="/event?id={uuid.UUID(int=7)}"' in page
+    assert "<script>alert" not in page
+    assert 'role="alert"' in browser.get("/event?id=10").text
