@@ -266,7 +266,7 @@ METRICS: Final = (
         "gauge",
         (),
         "0 to 1",
-        "state",
+        "both",
         "Fraction of Redis maxmemory in use, on the fullest node of a cluster. Omitted if no limit is set.",
     ),
     Metric(

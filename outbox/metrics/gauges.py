@@ -62,8 +62,8 @@ class Gauges:
     """Collects gauges from the servers of a relay or consumer.
 
     Args:
-        settings: With `RelaySettings`, all gauges are collected. With consumer settings, only server availability, dead
-            letters and waiting events.
+        settings: With `RelaySettings`, all gauges are collected. With consumer settings, only server availability,
+            Redis memory use, dead letters and waiting events.
         consumer_schema: Schema of the consumer tables.
     """
 
@@ -107,7 +107,7 @@ class Gauges:
                 collection.values = _relay_gauges(overview)
             else:
                 failures = operations.aside(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
-                collection.values = GaugeValues(_failure_series(failures))
+                collection.values = GaugeValues(collection.values.series | _failure_series(failures))
             collection.up["postgresql"] = True
         except (OutboxError, psycopg.Error) as error:
             problem = one_line(error)

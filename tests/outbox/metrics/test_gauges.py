@@ -46,3 +46,13 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
         monkeypatch.setattr(gauges, "_MAX_STALE_SECONDS", -30.0)
         assert not redis_is_up(), "the previous result has expired"
     responses.put((True, None))  # lets the collection thread exit
+
+
+def test_consumer_reports_redis_memory_alongside_its_failure_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = operations.FailureCounts([], {("payments", "wallet"): 3}, None)
+    monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(operations, "redis_memory", lambda _: (True, 0.75))
+    monkeypatch.setattr(operations, "aside", lambda *_: failures)
+    series = Gauges(Settings(**UNREACHABLE), "public").latest().series
+    assert series["outbox_dead_letters"] == {("wallet", "payments"): 3}
+    assert series["outbox_redis_memory_ratio"] == {(): 0.75}
