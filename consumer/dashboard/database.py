@@ -9,7 +9,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from pydantic import SecretStr
 
 from consumer.ledger import Connection
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import DashboardSettings
 
 _CONNECT_TIMEOUT_SECONDS = 3
@@ -30,5 +30,5 @@ def with_connect_timeout(settings: DashboardSettings) -> DashboardSettings:
 def connect(settings: DashboardSettings) -> Iterator[Connection]:
     """Open a connection in autocommit mode."""
     url = settings.database_url.get_secret_value()
-    with schemas.connect(url, "outbox dashboard", autocommit=True) as connection:
+    with connections.connect(url, "outbox dashboard", autocommit=True) as connection:
         yield connection

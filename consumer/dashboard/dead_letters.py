@@ -11,15 +11,16 @@ from typing import Final
 from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.cli.dead_letters import selection_of
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, connect
 from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.inspection import count_dead_letters
 from consumer.operations.dead_letters import Progress, choose, discard, requeue
-from consumer.operations.views import STAY, fields_shown, pairs_of
+from consumer.operations.filters import parse_selection
+from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
 from outbox.postgres import schema as schemas
+from outbox.postgres.connections import response_timeout
 from outbox.settings import DashboardSettings
-from outbox.store import Store
-from outbox.transport.base import CONSUMER_NAME
+from outbox.transport import CONSUMER_NAME
 
 #: Dead letters per page.
 _PAGE_SIZE: Final = 100
@@ -71,21 +72,21 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
 
     @blueprint.get("/")
     def consumers() -> ResponseReturnValue:
-        with connect(settings) as connection, schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
-            dead = Store(settings.schema_name).put_aside(connection, schema, "dead_letters")
+        with connect(settings) as connection, response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+            dead = count_dead_letters(connection, schema)
             if dead is None:
                 schemas.check_revision(connection, "consumer", schema)
             names = sorted({name for _, name in dead or ()})
-            totals = {name: Operations(name, schema).sums(connection) for name in names}
+            totals = {name: Operations(name, schema).totals(connection) for name in names}
         return render_template("consumers.html", totals=totals)
 
     @blueprint.get("/<name>/")
     def list_dead_letters(name: str) -> ResponseReturnValue:
         after = min(request.args.get("after", 0, type=int), 2**63 - 1)
-        with open_consumer(name) as (connection, operations), schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
+        with open_consumer(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
             selection = replace(_selection(connection, operations), after=after, limit=_PAGE_SIZE + 1)
             with connection.transaction():
-                rows = list(operations.letters(connection, selection))
+                rows = list(operations.dead_letters(connection, selection))
             kinds = operations.kinds(connection, Selection(), 50)
         return render_template(
             "dead_letters.html",
@@ -101,13 +102,13 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
         payload = "payload" in request.args
         with (
             open_consumer(name) as (connection, operations),
-            schemas.answering(connection, QUERY_TIMEOUT_SECONDS),
+            response_timeout(connection, QUERY_TIMEOUT_SECONDS),
             connection.transaction(),
         ):
-            row = next(operations.letters_whole(connection, Selection(numbers=(number,))), None)
+            row = next(operations.dead_letters_with_fields(connection, Selection(numbers=(number,))), None)
         if row is None:
             abort(404)
-        fields = fields_shown(pairs_of(row[1]), payload)
+        fields = field_records(field_pairs(row[1]), payload)
         return render_template("dead_letter.html", name=name, dead_letter=row[0], fields=fields, payload=payload)
 
     @blueprint.get("/<name>/<any(requeue, discard):action>")
@@ -116,7 +117,7 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
         with open_consumer(name) as (connection, operations):
-            with schemas.answering(connection, QUERY_TIMEOUT_SECONDS):
+            with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
                 now = operations.now(connection)
                 selection = _selection(connection, operations)
                 # Exclude events dead-lettered after this preview.
@@ -131,7 +132,7 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
             action=_ACTIONS[action],
             selected=selected,
             preview=preview,
-            skip_reasons=STAY,
+            skip_reasons=SKIP_EXPLANATIONS,
             search=_filters() | {"until": until.isoformat()},
             ids=request.args.getlist("id"),
         )
@@ -149,7 +150,7 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
             action=_ACTIONS[action],
             selected=selected,
             progress=progress,
-            skip_reasons=STAY,
+            skip_reasons=SKIP_EXPLANATIONS,
             search=_filters(),
             ids=request.form.getlist("id"),
         )
@@ -176,4 +177,4 @@ def _selection(connection: Connection, operations: Operations) -> Selection:
     search, ids = _filters(), request.values.getlist("id") or None
     reason, type, topic, key, since, until = (search.get(name) for name in _FILTERS)
     allow_all = request.method == "GET"  # GET is read-only, so it needs no filter
-    return selection_of(connection, operations, ids, reason, type, topic, key, since, until, all_of_them=allow_all)
+    return parse_selection(connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all)

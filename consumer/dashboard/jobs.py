@@ -12,8 +12,17 @@ from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.cache import CachedResult
 from consumer.ledger import Operations
-from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, foreseen, opened, status_of
-from consumer.operations.views import ended, fields_shown, pairs_of, summary
+from consumer.operations.jobs import (
+    FINISHED,
+    OPEN,
+    JobAdmin,
+    JobDetails,
+    cancel,
+    open_job_admin,
+    predict_cancellation,
+    status_of,
+)
+from consumer.operations.views import describe_cancellation, field_pairs, field_records, job_summary
 from outbox.errors import SettingsError
 from outbox.operations import QueueStatus
 from outbox.settings import DashboardSettings
@@ -34,7 +43,7 @@ def create_blueprint(
             abort(404)
         owners = sorted(admin.owners[queue])
         try:
-            (job,) = admin.all_known([str(id)], owners, [queue])
+            (job,) = admin.find_jobs([str(id)], owners, [queue])
         except SettingsError:
             abort(404)
         return job, next(iter(job.outcomes), owners[0] if owners else None)
@@ -48,7 +57,7 @@ def create_blueprint(
         status = request.args.get("status", OPEN[0])
         if status not in OPEN + FINISHED:
             abort(404)
-        with opened(settings, schema) as admin:
+        with open_job_admin(settings, schema) as admin:
             if queue not in admin.owners:
                 abort(404)
             jobs = list(islice(admin.jobs(queue, status), _PAGE_SIZE + 1))
@@ -57,18 +66,18 @@ def create_blueprint(
             queue=queue,
             status=status,
             statuses=OPEN + FINISHED,
-            jobs=list(map(summary, jobs[:_PAGE_SIZE])),
+            jobs=list(map(job_summary, jobs[:_PAGE_SIZE])),
             has_more=len(jobs) > _PAGE_SIZE,
         )
 
     @blueprint.get("/<queue>/<uuid:id>")
     def job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
         payload = "payload" in request.args
-        with opened(settings, schema) as admin:
+        with open_job_admin(settings, schema) as admin:
             details, consumer = find_job(admin, queue, id)
-            redis_error = admin.away
+            redis_error = admin.redis_error
         raw = next((parts for _, _, parts in details.waiting + details.dead), None)
-        pairs = pairs_of(raw) if raw else details.state.fields.items() if details.state else ()
+        pairs = field_pairs(raw) if raw else details.state.fields.items() if details.state else ()
         return render_template(
             "job.html",
             queue=queue,
@@ -77,7 +86,7 @@ def create_blueprint(
             consumer=consumer,
             redis_error=redis_error,
             payload=payload,
-            fields=fields_shown(pairs, payload),
+            fields=field_records(pairs, payload),
         )
 
     @blueprint.get("/<queue>/<uuid:id>/cancel")
@@ -85,11 +94,11 @@ def create_blueprint(
         """Preview the cancellation."""
         if settings.dashboard_read_only:
             abort(403, "This dashboard is read-only.")
-        with opened(settings, schema) as admin:
+        with open_job_admin(settings, schema) as admin:
             details, consumer = find_job(admin, queue, id)
-        outcome = foreseen(details, consumer) if consumer else None
+        outcome = predict_cancellation(details, consumer) if consumer else None
         message = (
-            ended(outcome, details, consumer, True)
+            describe_cancellation(outcome, details, consumer, True)
             if outcome and consumer
             else "has no consumer yet, so no ledger can record its cancellation"
         )
@@ -97,12 +106,12 @@ def create_blueprint(
 
     @blueprint.post("/<queue>/<uuid:id>/cancel")
     def cancel_job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        with opened(settings, schema) as admin:
+        with open_job_admin(settings, schema) as admin:
             details, consumer = find_job(admin, queue, id)
             if consumer is None:
                 abort(404)
             outcome = cancel(admin.connection, Operations(consumer, schema), admin.lists, queue, id)
-        message = ended(outcome, details, consumer, False)
+        message = describe_cancellation(outcome, details, consumer, False)
         return render_template("cancel.html", queue=queue, job=details, message=message, outcome=outcome, done=True)
 
     return blueprint

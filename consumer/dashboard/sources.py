@@ -31,7 +31,7 @@ class Sources:
     def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
         """Create sources that query the configured servers."""
         return cls(
-            lambda previous: rates.look(settings, consumer_schema, previous),
+            lambda previous: rates.take_snapshot(settings, consumer_schema, previous),
             lambda: operations.queues(settings, consumer_schema),
             lambda: doctor.examine(settings, None, consumer_schema),
             lambda id, payload: trace(settings, id, consumer_schema, payload=payload, search_seconds=_SEARCH_SECONDS),

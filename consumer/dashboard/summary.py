@@ -11,7 +11,7 @@ from outbox.envelope import is_queue
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.rates import BEHIND_SECONDS, StatusSnapshot, problems, unsealed
 from outbox.text.formatting import format_duration
-from outbox.transport.base import topic_of
+from outbox.transport import topic_of
 
 
 @dataclass(slots=True)
@@ -130,7 +130,7 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
 
 def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
     count, age = unsealed(overview), oldest(age for _, age in overview.status.unsealed.values())
-    caption = f"awaiting the relay, oldest {format_duration(age or 0)}" if count else "no backlog"
+    caption = f"queued, oldest {format_duration(age or 0)}" if count else "no backlog"
     return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
 
 
@@ -163,7 +163,7 @@ def _consumers_stage(overview: Overview, rate: float | None) -> Stage:
     count += sum(queue.counts["ready"] + queue.counts["running"] for queue in queues)
     ages = [group.unacknowledged_seconds for group in groups] + [queue.oldest_ready_seconds for queue in queues]
     age = oldest(ages) or 0
-    caption = f"unacknowledged, oldest {format_duration(age)}" if count else "no backlog"
+    caption = f"in backlog, oldest {format_duration(age)}" if count else "no backlog"
     return Stage("consumers", count, "warning" if age > BEHIND_SECONDS else "ok", caption, rate)
 
 

@@ -21,7 +21,7 @@ from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
-from outbox.transport.base import topic_of
+from outbox.transport import topic_of
 
 _log = logging.getLogger("outbox.gauges")
 
@@ -106,7 +106,7 @@ class Gauges:
                 collection.up["redis"] = overview.status.redis_error is None
                 collection.values = _relay_gauges(overview)
             else:
-                failures = operations.aside(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
+                failures = operations.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
                 collection.values = GaugeValues(collection.values.series | _failure_series(failures))
             collection.up["postgresql"] = True
         except (OutboxError, psycopg.Error) as error:

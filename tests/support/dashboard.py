@@ -31,7 +31,7 @@ UNSAFE_TEXT = "<script>alert('x')</script>\u202e\x1b[31m"
 
 def failure_counts(connection: psycopg.Connection[Any]) -> dict[str, int]:
     """Count the waiting events and dead letters of `wallet`."""
-    return {state: number for state, _, number, *_ in Operations("wallet").sums(connection)}
+    return {state: number for state, _, number, *_ in Operations("wallet").totals(connection)}
 
 
 def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:

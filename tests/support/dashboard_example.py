@@ -18,7 +18,7 @@ from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus,
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import Newest, Trace
 from outbox.store import OutboxRow, SealedBatch
-from outbox.transport.base import QueueState
+from outbox.transport import QueueState
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
 EVENT = uuid.UUID("019ceca1-9d3c-7c21-8a40-5f1b2c3d4e5f")

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from outbox.cli.commands import metered
+from outbox.cli.commands import create_metrics
 from outbox.metrics import METRICS, Metrics
 from outbox.metrics.collector import MAX_LABEL_VALUES, OTHER
 from outbox.metrics.gauges import Gauges, GaugeValues
@@ -146,9 +146,9 @@ def test_names_and_units_agree(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_missing_extra_disables_metrics_and_is_named_on_import(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = RelaySettings(**UNREACHABLE, http_port=9464)
-    assert metered(settings)
+    assert create_metrics(settings)
     monkeypatch.setitem(sys.modules, "prometheus_client", None)  # as if it were not installed
-    assert metered(settings) is None
+    assert create_metrics(settings) is None
     monkeypatch.delitem(sys.modules, "outbox.metrics")
     monkeypatch.delitem(sys.modules, "outbox.metrics.collector")
     with pytest.raises(ImportError, match=r"pip install '/path/to/outbox-consumer\[metrics\]'"):

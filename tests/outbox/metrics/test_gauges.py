@@ -27,7 +27,7 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
     monkeypatch.setattr(gauges, "CACHE_SECONDS", 0.0)
     monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 30.0 if quick else 0.05)
     monkeypatch.setattr(operations, "redis_memory", lambda _: responses.get())
-    monkeypatch.setattr(operations, "aside", lambda *_: operations.FailureCounts([], None, None))
+    monkeypatch.setattr(operations, "failure_counts", lambda *_: operations.FailureCounts([], None, None))
     collector = Gauges(Settings(**UNREACHABLE), "public")
 
     def redis_is_up() -> bool:
@@ -52,7 +52,7 @@ def test_consumer_reports_redis_memory_alongside_its_failure_counts(monkeypatch:
     failures = operations.FailureCounts([], {("payments", "wallet"): 3}, None)
     monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 60.0)
     monkeypatch.setattr(operations, "redis_memory", lambda _: (True, 0.75))
-    monkeypatch.setattr(operations, "aside", lambda *_: failures)
+    monkeypatch.setattr(operations, "failure_counts", lambda *_: failures)
     series = Gauges(Settings(**UNREACHABLE), "public").latest().series
     assert series["outbox_dead_letters"] == {("wallet", "payments"): 3}
     assert series["outbox_redis_memory_ratio"] == {(): 0.75}

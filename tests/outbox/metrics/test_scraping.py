@@ -18,11 +18,11 @@ from consumer import Consumer, Envelope, Reject
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import notes
+from consumer.worker.shared_state import allocate_states
 from outbox import Event, Job, operations, record
 from outbox.embedded import ValkeyServer
 from outbox.metrics import Metrics, gauges
-from outbox.postgres import schema
+from outbox.postgres import connections
 from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
@@ -118,7 +118,10 @@ def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) ->
 
     relays, workers = Metrics(harness.settings()), Metrics(settings(harness))
     relay = harness.relay(observer=relays, trim_seconds=0.001, check_seconds=0.001, stream_keep_seconds=0)
-    (note,), engine = notes(1), schema.engine(harness.database_url, "wallet")  # shared to speed up restarts
+    (state,), engine = (
+        allocate_states(1),
+        connections.engine(harness.database_url, "wallet"),
+    )  # shared to speed up restarts
     samples = []
     for number in range(1, restarts + 1):
         harness.write(50, topic="payments", type="paid")
@@ -126,7 +129,7 @@ def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) ->
             record(harness.db, Job(queue="mail", type="send", payload={}))
         drain(relay)
         for consumer, expected in ((wallet, 51 * number - 1), (mailer, 51 * number)):
-            worker = Worker(consumer, settings(harness), observer=workers, note=note, engine=engine)
+            worker = Worker(consumer, settings(harness), observer=workers, note=state, engine=engine)
             while applied < expected:
                 worker.run_once()
             worker.close()
