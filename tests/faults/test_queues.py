@@ -687,7 +687,7 @@ def test_what_is_told_late_of_a_cancelled_job_is_no_news(shop: Shop) -> None:
 def test_o_39_whoever_does_nothing_itself_makes_jobs_of_the_dead_ready(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    monkeypatch.setattr("consumer.worker._TROUBLES_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
     consumer = Consumer("ledger", queues=["accounts"], retry=Retry(first_seconds=60))
 
     @consumer.job("credited")
@@ -702,7 +702,7 @@ def test_o_39_whoever_does_nothing_itself_makes_jobs_of_the_dead_ready(
     def works() -> bool:
         with suppress(StreamUnusable):
             worker.run_once()
-            return worker._too_many_dead if state == "paused" else worker._too_many_waiting
+            return worker._fetcher.limits.too_many_dead if state == "paused" else worker._fetcher.limits.too_many_retries
         return state == "has no queue"
 
     eventually(works)

@@ -59,7 +59,7 @@ def test_dead_letters_expire_only_if_configured(harness: RelayHarness) -> None:
         operator.execute("SELECT FROM public.dead_letters WHERE stream_id = 'old' FOR UPDATE")
         worker.run_once()
     assert letters(harness) == ["old", "young", "theirs"]
-    worker._forget_due = 0.0
+    worker._maintenance._retention_timer.due_at = 0.0
     worker.run_once()
     assert letters(harness) == ["young", "theirs"], "cleanup runs despite a backlog"
     assert harness.effects().total() < 40
@@ -185,8 +185,8 @@ def test_a_concurrent_insert_prevents_dropping_an_old_partition(harness: RelayHa
 def test_cleanup_continues_promptly_while_expired_rows_remain(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker._DELETED", 10)
-    monkeypatch.setattr("consumer.worker._MORE_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.maintenance._PURGE_ROWS", 10)
+    monkeypatch.setattr("consumer.worker.maintenance._PURGE_SECONDS", 0.0)
     relay(harness)
     apply_old_events(harness, 40)
     harness.db.execute("DELETE FROM public.outbox")

@@ -160,7 +160,7 @@ def test_a_constraint_that_is_checked_at_the_commit(database: Database, engine: 
 def test_dead_letter_limit_pauses_the_consumer(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker._TROUBLES_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     for _ in range(20):
         transport.add(TOPIC, entry("bad"))
@@ -178,13 +178,13 @@ def test_dead_letter_limit_pauses_the_consumer(
             worker.run_once()
             time.sleep(0.02)
     eventually(lambda: worker.run_once() is not None and database.effects == 1)
-    assert "consumer ledger goes on" in caplog.text
+    assert "consumer ledger resumed" in caplog.text
 
 
 def test_dead_letter_limit_ignores_old_rows(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker._TROUBLES_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     for kind in ("bad", "bad", "credited"):
         transport.add(TOPIC, entry(kind))
@@ -201,8 +201,8 @@ def test_dead_letter_limit_ignores_old_rows(
 def test_retry_backlog_pauses_reading(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker._LEASE_SECONDS", 0.0)
-    monkeypatch.setattr("consumer.worker._TROUBLES_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.retries._LEASE_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     handler = FailingHandler(ValueError())
     for _ in range(30):
@@ -212,7 +212,7 @@ def test_retry_backlog_pauses_reading(
     for _ in range(12):
         worker.run_once()
     assert 4 <= database.waiting["failed"] <= 6
-    assert "reads nothing new: 4 events wait for another try" in caplog.text
+    assert "4 events are scheduled for retry" in caplog.text
     handler.error = None
     eventually(lambda: worker.run_once() is not None and database.effects == 30)
     assert database.waiting == {}

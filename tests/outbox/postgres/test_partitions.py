@@ -58,7 +58,7 @@ def consume(bench: RelayHarness, rounds: int = 2) -> None:
     given = {"database_url": bench.database_url, "redis_url": bench.redis_url, "key_prefix": bench.prefix}
     worker = Worker(ledger, ConsumerSettings(**given, block_seconds=0.01))  # type: ignore[arg-type]
     for _ in range(rounds):
-        worker._partitions_due = 0.0
+        worker._maintenance._partitions_timer.due_at = 0.0
         worker.run_once()
     worker.close()
 
