@@ -29,7 +29,7 @@ from benchmarks.measure import Bench, size, value
 from consumer import Consumer, Envelope, Execute
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.cli.commands import spare_collector
+from outbox.cli.commands import tune_gc
 from outbox.envelope import decode
 from outbox.postgres import schema
 
@@ -105,7 +105,7 @@ def run(bench: Bench) -> None:
 def run_guarded(bench: Bench) -> None:
     """Create the tables and measure the rows that `benchmarks.guard` checks. Slower sides get fewer events."""
     gc.collect()
-    spare_collector()  # as all commands of ours do at their start; here for every side
+    tune_gc()  # as all commands of ours do at their start; here for every side
     some = max(1000, bench.events // 5)
     schema.upgrade(bench.postgres, "consumer")
     with psycopg.connect(bench.postgres, autocommit=True) as db, redis.Redis.from_url(bench.valkey) as client:

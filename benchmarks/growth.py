@@ -151,7 +151,7 @@ class _Place:
 
     def make_room(self, events: int) -> None:
         """Partitions for so many, which a running relay makes as they come."""
-        Store().make_partitions(self.db, 1_000_000, events // 1_000_000 + 3)
+        Store().partitions.create(self.db, 1_000_000, events // 1_000_000 + 3)
 
     def fill(self, events: int, *, topics: int = 1, size: int = 160, event_id: str = "gen_random_uuid()") -> None:
         self._insert(_FILL.format(id=event_id, topic="payments"), events, {"topics": topics, "size": size})

@@ -17,7 +17,7 @@ from consumer import ledger
 from outbox.errors import InvalidKey, SettingsError
 from outbox.postgres.drivers import Caller, connection_of, explained, refuse_autocommit, run_sync
 from outbox.settings import check_schema
-from outbox.transport.base import CONSUMER_NAME
+from outbox.transport import CONSUMER_NAME
 
 if TYPE_CHECKING:
     from outbox.postgres.drivers import AsyncCaller

@@ -14,8 +14,7 @@ from contextlib import contextmanager
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, check_queue
 from outbox.errors import InvalidEvent
 from outbox.settings import check_prefix, redis_address
-from outbox.transport import ListTransport, Router
-from outbox.transport.base import JobState
+from outbox.transport import JobState, ListTransport, Router
 
 __all__ = ["JobState", "enqueue", "state"]
 

@@ -108,7 +108,7 @@ class Writer:
         if len(events) > 1 and len({event.id for event in events}) < len(events):
             twice = next(e.id for n, e in enumerate(events) if e.id in {other.id for other in events[:n]})
             raise InvalidEvent("id", f"{twice} occurs twice in one call; consumers would apply only the first event")
-        context = otel.current() if events else {}
+        context = otel.current_headers() if events else {}
         return [
             (
                 e.id,
@@ -120,7 +120,7 @@ class Writer:
                 e.content_type,
                 e.time or _default_time(e.id),
                 e.source,
-                dict(otel.joined(e.all_headers, context)) or None,
+                dict(otel.merge_headers(e.all_headers, context)) or None,
             )
             for e in events
         ]

@@ -10,11 +10,10 @@ import json
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import IO, Annotated, Any
+from typing import IO, Annotated
 
 import typer
 
-from consumer.cli import options
 from consumer.cli.options import (
     All,
     DryRun,
@@ -232,11 +231,3 @@ def _open_output(output: str | None) -> Iterator[IO[str]]:
     except BaseException:
         os.unlink(output)
         raise
-
-
-REASONS = options.REASONS  # TRANSITION: use consumer.cli.options.REASONS
-
-
-def selection_of(*args: Any, all_of_them: bool) -> Selection:
-    # TRANSITION: use consumer.operations.filters.parse_selection(allow_all=...)
-    return parse_selection(*args, allow_all=all_of_them)  # type: ignore[misc]

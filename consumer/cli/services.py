@@ -14,7 +14,7 @@ from consumer.runtime.shutdown import draining
 from consumer.runtime.supervisor import Supervisor
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
-from consumer.worker.shared_state import notes
+from consumer.worker.shared_state import allocate_states
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
@@ -58,7 +58,7 @@ def run(
         schema, strict, **{name: number for name, number in concurrency.items() if number is not None}
     )
     if settings.processes > 1 or settings.threads > 1:
-        configure_logging(log_level, log_format, processes=settings.processes, threads=settings.threads, again=True)
+        configure_logging(log_level, log_format, processes=settings.processes, threads=settings.threads, force=True)
     log = logging.getLogger("consumer")
     if settings.processes > 1:
         supervisor = Supervisor(
@@ -75,7 +75,7 @@ def run(
     worker = (
         Worker(consumer, settings, observer=metrics)
         if settings.threads == 1
-        else WorkerPool(consumer, settings, notes(settings.threads), observer=metrics)
+        else WorkerPool(consumer, settings, allocate_states(settings.threads), observer=metrics)
     )
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds), metrics),

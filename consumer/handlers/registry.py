@@ -12,7 +12,7 @@ from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
-from outbox.transport.base import CONSUMER_NAME
+from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
 F = TypeVar("F", bound=Handler)

@@ -161,11 +161,6 @@ class Operations(ConsumerQueries):
         """
         return self._run(connection, statement, {"consumer": self.consumer}).fetchall()
 
-    letters = dead_letters  # TRANSITION: use dead_letters
-    letters_whole = dead_letters_with_fields  # TRANSITION: use dead_letters_with_fields
-    known = registered_consumers  # TRANSITION: use registered_consumers
-    sums = totals  # TRANSITION: use totals
-
 
 def registered_queues(connection: Connection, schema: str) -> list[tuple[str, str]]:
     """Return (consumer, topic) for each registered queue. Reads a small table with one row per consumer and topic."""

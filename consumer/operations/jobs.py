@@ -202,9 +202,6 @@ class JobAdmin:
                 )
         return list({job.id: job for job in found}.values())
 
-    all_known = find_jobs  # TRANSITION: use find_jobs
-    away = property(lambda self: self.redis_error)  # TRANSITION: use redis_error
-
     def _find(self, job_id: uuid.UUID, consumers: Sequence[str], queues: Sequence[str]) -> JobDetails:
         state = next(filter(None, (self._in_redis(queue, job_id) for queue in queues)), None)
         topics = {QUEUE_PREFIX + queue for queue in queues}
@@ -291,8 +288,3 @@ def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:
     if outcome not in (None, "waiting"):
         return Cancelled(JOB_STATUS.get(outcome, "completed"))
     return Cancelled("cancelled", outcome or (job.state.status if job.state else None))
-
-
-foreseen = predict_cancellation  # TRANSITION: use predict_cancellation
-opened = open_job_admin  # TRANSITION: use open_job_admin
-# TRANSITION: tests patch _LOCK_TIMEOUT_SECONDS (was _PATIENCE_SECONDS)

@@ -300,13 +300,3 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
     yield from field_lines(pairs, payload)
     if payload and item.state and all(name != b"data" for name, _ in pairs):
         yield "  payload   removed from Redis when the job left its queue; it remains in the outbox until cleanup"
-
-
-STAY = SKIP_EXPLANATIONS  # TRANSITION: use SKIP_EXPLANATIONS
-fields_shown = field_records  # TRANSITION: use field_records
-letter_line = failure_line  # TRANSITION: use failure_line
-letter_told = dead_letter_lines  # TRANSITION: use dead_letter_lines
-pairs_of = field_pairs  # TRANSITION: use field_pairs
-record = failure_record  # TRANSITION: use failure_record
-ended = describe_cancellation  # TRANSITION: use describe_cancellation
-summary = job_summary  # TRANSITION: use job_summary

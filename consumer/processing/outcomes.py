@@ -13,8 +13,7 @@ from consumer.processing.errors import brief, class_name, location, storable
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
 from outbox.text.redaction import redact
-from outbox.transport import Delivery
-from outbox.transport.base import Settled
+from outbox.transport import Delivery, Settled
 
 _MAX_ERROR_CHARACTERS = 1000
 _EXPIRED = {
@@ -123,11 +122,6 @@ class Item:
 
     def __post_init__(self) -> None:
         self.leased_retry = self.delivery if isinstance(self.delivery, LeasedRetry) else None
-
-    @property
-    def waiting(self) -> LeasedRetry | None:  # TRANSITION: use leased_retry
-        """Alias of `leased_retry`."""
-        return self.leased_retry
 
     @property
     def settled(self) -> Settled:

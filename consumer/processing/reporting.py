@@ -20,7 +20,7 @@ from consumer.processing.outcomes import (
     Item,
     ProcessingLimits,
 )
-from outbox.telemetry.repeats import Kind, RepeatLimiter
+from outbox.telemetry.repeats import RepeatKey, RepeatLimiter
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
 
@@ -53,12 +53,12 @@ class Reporter:
 
     def summarize(self, immediately: bool = False) -> None:
         """Log the number of failures that were not logged individually."""
-        for (event_type, _), number, last in self._failures.more(immediately):
+        for (event_type, _), number, last in self._failures.take_summaries(immediately):
             _log.error(
                 "handler failed, and %d more of the same within a minute: %s, the last %s", number, event_type, last,
                 extra={"action": "handler_failed", "more": number},
             )  # fmt: skip
-        self._dead_letters.more()
+        self._dead_letters.take_summaries()
 
     def held(self, items: Sequence[Item]) -> None:
         if time.monotonic() >= self._held_logged_at + _REMINDER_SECONDS:
@@ -103,7 +103,7 @@ class Reporter:
         elif failure.cause in CRASH_REASONS:
             counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         summary = f"{event.id if event else item.delivery.receipt}: {brief(failure.error)}"
-        number = self._failures.meet(_kind(item, failure), summary)
+        number = self._failures.record(_kind(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
             _log.error(
                 "handler failed (%s), retrying in %.1f s: %s %s",
@@ -115,7 +115,7 @@ class Reporter:
     def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
         event, failure = item.event, item.failure
         subject = f"{event.type} {event.id} of key {event.key!r}" if event else "an undecodable message"
-        is_first = failure is not None and self._dead_letters.meet(_kind(item, failure)) == 1
+        is_first = failure is not None and self._dead_letters.record(_kind(item, failure)) == 1
         _log.error(
             "moved to dead_letters (%s): %s, %s %s: %s",
             letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error,
@@ -145,5 +145,5 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
     )  # fmt: skip
 
 
-def _kind(item: Item, failure: Failure) -> Kind:
+def _kind(item: Item, failure: Failure) -> RepeatKey:
     return item.event.type if item.event else "", type(failure.error).__qualname__

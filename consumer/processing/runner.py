@@ -27,7 +27,7 @@ from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
-from outbox.telemetry.tracing import handling, is_traced
+from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05
@@ -158,7 +158,7 @@ class Runner:
         events = [item.event for item in items if item.event]
         for item in items:
             item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
-        with handling(self._consumer.name, events, errors.brief) if self._is_traced else nullcontext():
+        with HandlerSpan(self._consumer.name, events, errors.brief) if self._is_traced else nullcontext():
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 

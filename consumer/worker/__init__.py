@@ -9,7 +9,7 @@
 - `maintenance`: ledger partitions, retention and stream cleanup.
 """
 
-from consumer.worker.loop import Worker, _worth_retrying  # TRANSITION: use consumer.worker.loop._worth_retrying
+from consumer.worker.loop import Worker
 from consumer.worker.maintenance import MARGIN_SECONDS
 
-__all__ = ["MARGIN_SECONDS", "Worker", "_worth_retrying"]
+__all__ = ["MARGIN_SECONDS", "Worker"]

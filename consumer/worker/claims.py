@@ -157,6 +157,3 @@ class PendingScanner:
                     extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
                 )
         return found, missing, more
-
-
-Recovery = PendingScanner  # TRANSITION: use PendingScanner

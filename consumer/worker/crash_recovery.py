@@ -22,8 +22,7 @@ from consumer.worker.subscription import Subscription
 from outbox.envelope import is_queue
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.scheduler import Timer
-from outbox.transport import Delivery, Transport
-from outbox.transport.base import Settled
+from outbox.transport import Delivery, Settled, Transport
 
 _log = logging.getLogger("consumer.inheritance")
 

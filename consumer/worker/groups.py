@@ -57,7 +57,7 @@ class GroupRunner:
             self._held.running = []
         overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
-        read = [item for item in items if not item.waiting]
+        read = [item for item in items if not item.leased_retry]
         unstarted = [item.delivery for item in items if item.outcome is None]
         self._held.fetched = unstarted + rest
         self._held.unacknowledged = [item for item in read if item.outcome not in (None, HELD)]
@@ -77,7 +77,7 @@ class GroupRunner:
             self._fetcher.retries.timer.reset(self._settings.check_seconds)  # avoids a busy loop
         self._fetcher.reschedule(counts)
         if self._consumer.has_queues:
-            update_job_statuses(self._transport, [item for item in items if item.waiting])
+            update_job_statuses(self._transport, [item for item in items if item.leased_retry])
             if overrun and counts and not self._stopping.is_set():  # a slow job has delayed the rest
                 unstarted, self._held.fetched = self._held.fetched, []
                 self._held.release(unstarted)

@@ -34,10 +34,10 @@ from consumer.worker.progress import ProgressReporter
 from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError, TransportUnavailable
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Observer, guarded
-from outbox.telemetry.health import reason
+from outbox.telemetry.health import outage_reason
 from outbox.transport import Router, Transport
 
 _log = logging.getLogger("consumer.worker")
@@ -90,7 +90,7 @@ class Worker:
             claim_seconds=settings.claim_seconds,
         )
         self._own_engine = engine is None
-        self._engine = engine or schemas.engine(
+        self._engine = engine or connections.engine(
             settings.database_url.get_secret_value(),
             f"consumer {consumer.name}",
             {"prepare_threshold": _prepare_threshold(settings)},
@@ -147,7 +147,7 @@ class Worker:
                 statement mode or shares prepared statements between clients.
         """
         self._refuse_fork()
-        self._state.heartbeat.begin()
+        self._state.heartbeat.start()
         try:
             while not self._stopping.is_set():
                 counts = retry_until_done(
@@ -173,7 +173,7 @@ class Worker:
 
     def stop(self) -> None:
         """Make `run` finish the current transaction, release unstarted deliveries and return. Signal-safe."""
-        self._state.heartbeat.stops()
+        self._state.heartbeat.record_shutdown()
         self._stopping.set()
 
     def hand_back_unstarted(self) -> None:
@@ -229,7 +229,7 @@ class Worker:
             self._subscription.remove_workers([self._name])
 
     def _failed(self, error: BaseException) -> None:
-        self._state.heartbeat.waits(reason(error))
+        self._state.heartbeat.record_failure(outage_reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._subscription.usable = None
         self._fetcher.limits.timer.trigger()
@@ -237,10 +237,10 @@ class Worker:
     def _beat(self) -> None:
         """Update the heartbeat after an iteration, reporting any unreadable streams."""
         if self._subscription.unreadable:
-            self._state.heartbeat.step()
-            self._state.heartbeat.waits(f"cannot read {', '.join(self._subscription.unreadable)}")
+            self._state.heartbeat.record_progress()
+            self._state.heartbeat.record_failure(f"cannot read {', '.join(self._subscription.unreadable)}")
         else:
-            self._state.heartbeat.beat()
+            self._state.heartbeat.record_success()
 
     def run_once(self) -> Counter[Outcome]:
         """Process one group of deliveries and return the counts by outcome.

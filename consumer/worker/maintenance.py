@@ -17,10 +17,11 @@ from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
+from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
 from outbox.scheduler import Scheduler, Timer
 from outbox.text.formatting import one_line
-from outbox.transport.base import side_stream, streams_of
+from outbox.transport import side_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -78,7 +79,7 @@ class Maintenance:
 
     def _with_connection(self, work: Callable[[psycopg.Connection[Any]], None]) -> None:
         try:
-            with schemas.refusing_statement_pooling(), self._engine.connect() as connection:
+            with poolers.refusing_statement_pooling(), self._engine.connect() as connection:
                 driver_connection(connection)
                 connection.invalidate()  # reconnect to discard handlers' session settings
                 connection = connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -108,7 +109,7 @@ class Maintenance:
         Raises:
             SettingsError: A pooler shares them between clients.
         """
-        if raw.prepare_threshold is not None and schemas.shares_prepared(raw):
+        if raw.prepare_threshold is not None and poolers.shares_prepared(raw):
             raise SettingsError(
                 "CONSUMER_PREPARE_THRESHOLD (or your engine's prepare_threshold): the connection pooler mixes up "
                 "prepared statements, so one client could run another's. Unset it (None for an engine), "

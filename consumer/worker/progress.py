@@ -36,13 +36,15 @@ class ProgressReporter:
         self._sizer.handler_started(items)
         if items and (event := items[0].event) and (handler := items[0].handler):
             limit = handler.timeout_seconds
-            self._state.heartbeat.into(f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0)
+            self._state.heartbeat.enter_operation(
+                f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0
+            )
         else:
-            self._state.heartbeat.out()
+            self._state.heartbeat.exit_operation()
 
     def transaction_finished(self) -> None:
         """Record progress after each transaction."""
-        self._state.heartbeat.step()
+        self._state.heartbeat.record_progress()
         self._sizer.transaction_finished()
 
     def group_finished(

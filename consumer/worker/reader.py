@@ -9,8 +9,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, TransportError
-from outbox.transport import Delivery
-from outbox.transport.base import decode_ahead
+from outbox.transport import Delivery, decode_ahead
 
 _log = logging.getLogger("consumer.worker")
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from consumer.ledger import LeasedRetry
-from outbox.telemetry.health import PULSE_BYTES, Heartbeat
+from outbox.telemetry.health import HEARTBEAT_BYTES, Heartbeat
 from outbox.transport import Delivery
 
 #: Size of one worker's state. Untouched pages use no memory.
@@ -57,8 +57,7 @@ class WorkerState:
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
-        self.heartbeat = Heartbeat(memory[_HEARTBEAT : _HEARTBEAT + PULSE_BYTES])
-        self.pulse = self.heartbeat  # TRANSITION: use heartbeat
+        self.heartbeat = Heartbeat(memory[_HEARTBEAT : _HEARTBEAT + HEARTBEAT_BYTES])
 
     @classmethod
     def private(cls) -> WorkerState:
@@ -139,7 +138,7 @@ class WorkerState:
 
     def clear(self) -> None:
         """Reset the state for the next worker, preserving the time of the last progress."""
-        self.heartbeat.begin()
+        self.heartbeat.start()
         for section in (_RUNNING, _NAME, _LEASE, _PROGRESS, _FATAL):
             self._memory[section] = _NOTHING
         struct.pack_into("I", self._memory, _RECOVERED, 0)
@@ -175,7 +174,3 @@ def crash_records(states: Sequence[WorkerState]) -> list[CrashRecord]:
 def heartbeats(states: Sequence[WorkerState]) -> dict[str, Heartbeat]:
     """Return worker heartbeats by the names that `outbox.telemetry.health` reports."""
     return {f"worker-{number}": state.heartbeat for number, state in enumerate(states)}
-
-
-notes = allocate_states  # TRANSITION: use allocate_states
-wills = crash_records  # TRANSITION: use crash_records

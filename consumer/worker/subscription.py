@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
 from outbox.scheduler import Timer
-from outbox.transport.base import StreamInfo, side_stream, streams_of
+from outbox.transport import StreamInfo, side_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 

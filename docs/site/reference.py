@@ -119,7 +119,7 @@ def _many(value: float, units: dict[str, int]) -> str:
 
 def commands(application: typer.Typer) -> Iterator[str]:
     """Every command: what it does, its arguments and options."""
-    outbox.cli.commands.let_help_flow(application)
+    outbox.cli.commands.unwrap_help(application)
     yield from _command(typer.main.get_command(application), str(application.info.name))
 
 
@@ -193,7 +193,7 @@ def metrics(of: str) -> Iterator[str]:
     """Those that a relay, a consumer or both show, or every relay about the state of the servers."""
     yield "| metric | kind | labels | unit | meaning |\n|---|---|---|---|---|"
     for metric in outbox.metrics.METRICS:
-        if metric.of == of:
+        if metric.exporter == of:
             labels = ", ".join(f"`{label}`" for label in metric.labels)
             yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.unit} | {_words(metric.help)} |"
 

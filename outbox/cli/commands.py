@@ -35,7 +35,7 @@ from outbox.settings import (
     database_url_from_environment,
     unknown_variables,
 )
-from outbox.telemetry.logs import guard_standard_error, print_error, print_exception
+from outbox.telemetry.logs import print_error, print_exception, redact_standard_error
 from outbox.text.counts import format_count
 from outbox.text.formatting import one_line
 from outbox.text.redaction import redact
@@ -271,7 +271,7 @@ def run_app(application: typer.Typer) -> None:
     """
     tune_gc()
     unwrap_help(application)
-    guard_standard_error()
+    redact_standard_error()
     try:
         application()
     except Exception as error:
@@ -314,14 +314,3 @@ def unwrap_help(application: typer.Typer) -> None:
     for group in application.registered_groups:
         if group.typer_instance:
             unwrap_help(group.typer_instance)
-
-
-metered = create_metrics  # TRANSITION: use create_metrics
-refuse_to_ask = reject_json_prompt  # TRANSITION: use reject_json_prompt
-still_at_it = report_elapsed  # TRANSITION: use report_elapsed
-shown_steps = with_progress  # TRANSITION: use with_progress
-looked = preflight_exit_code  # TRANSITION: use preflight_exit_code
-spare_collector = tune_gc  # TRANSITION: use tune_gc
-in_order = order_commands  # TRANSITION: use order_commands
-let_help_flow = unwrap_help  # TRANSITION: use unwrap_help
-started = service_lifecycle  # TRANSITION: use service_lifecycle

@@ -14,7 +14,7 @@ from threading import Thread
 
 from outbox.envelope import TOPIC_PATTERN, is_queue
 from outbox.extension import consumer_extension
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import check_schema, database_url_from_environment
 from outbox.store import Connection, Store
 from outbox.transport import queue_of, topic_of
@@ -29,7 +29,7 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
         def query() -> None:
             with suppress(Exception):
                 schema = check_schema(os.environ.get("OUTBOX_SCHEMA") or "public")
-                with schemas.connect(
+                with connections.connect(
                     database_url_from_environment(), "outbox completion", autocommit=True
                 ) as connection:
                     found.extend(names(Store(schema), connection))

@@ -11,7 +11,7 @@ import psycopg
 
 from outbox.doctor.findings import Finding, error
 from outbox.errors import TransportError
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import Settings
 from outbox.store import (
     Connection,
@@ -47,7 +47,7 @@ class Examination:
         try:
             if connection is None or connection.closed:
                 return query()
-            with schemas.answering(connection, _CHECK_TIMEOUT_SECONDS):
+            with connections.response_timeout(connection, _CHECK_TIMEOUT_SECONDS):
                 return query()
         except TransportError as failure:
             self._record_outage(
@@ -68,8 +68,6 @@ class Examination:
             )
         return None
 
-    ask = attempt  # TRANSITION: use attempt
-
     def facts(self, connection: Connection, settings: Settings) -> DatabaseFacts | None:
         """Query the PostgreSQL server's properties, and use this connection for later checks."""
         self.connection = connection
@@ -77,7 +75,7 @@ class Examination:
         if facts is None or not facts.pooled or not facts.transactions:
             return facts
         try:
-            with closing(connect(settings, "doctor")) as other, schemas.answering(other, _POOLER_SECONDS):
+            with closing(connect(settings, "doctor")) as other, connections.response_timeout(other, _POOLER_SECONDS):
                 return replace(facts, keeps_session=is_session_pooled(connection, other))
         except psycopg.Error:  # the pooler has no second session available
             return facts
@@ -96,7 +94,7 @@ class Examination:
 
 def connect(settings: Settings, application: str) -> Connection:
     """Open a PostgreSQL connection for the checks."""
-    return schemas.connect(settings.database_url.get_secret_value(), application, autocommit=True)
+    return connections.connect(settings.database_url.get_secret_value(), application, autocommit=True)
 
 
 def transport(settings: Settings) -> Router:

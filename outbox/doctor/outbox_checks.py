@@ -13,8 +13,8 @@ from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitions import MOVED_ROWS
-from outbox.postgres.roles import UPKEEP
-from outbox.relay.streams import own_markers, stale
+from outbox.postgres.roles import MAINTENANCE
+from outbox.relay.streams import own_markers, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import (
     Connection,
@@ -66,7 +66,7 @@ class PublishingState:
 def check_outbox(
     connection: Connection, store: Store, settings: RelaySettings, known: OutboxFacts
 ) -> Iterator[Finding]:
-    yield upkeep_rights(connection, settings.schema_name, UPKEEP)
+    yield upkeep_rights(connection, settings.schema_name, MAINTENANCE)
     yield partition_rights(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
     with read_only_transaction(connection):
@@ -212,7 +212,7 @@ def check_publishing(
         for stream, found in markers.items()
         if stream in newest
     )
-    if reason := stale(markers, known.epoch):
+    if reason := stale_reason(markers, known.epoch):
         yield error("stale-relay", *split_remedy(reason))
     elif known.moved:
         yield warning("relay-missing", *split_remedy(moves.NOT_ADOPTED))

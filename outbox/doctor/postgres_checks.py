@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from outbox.doctor.findings import Finding, Limits, error, ok, warning
 from outbox.errors import SchemaError, SettingsError
+from outbox.postgres import connections, poolers
 from outbox.postgres import schema as schemas
 from outbox.postgres.partitions import Partition
 from outbox.store import (
@@ -26,7 +27,7 @@ from outbox.text.formatting import format_duration
 def database(facts: DatabaseFacts) -> Iterator[Finding]:
     """Check the PostgreSQL version and configuration."""
     major = facts.version // 10_000
-    lowest, highest = schemas.TRIED
+    lowest, highest = connections.SUPPORTED_VERSIONS
     if major < lowest:
         yield error(
             "database-version",
@@ -67,8 +68,8 @@ def database(facts: DatabaseFacts) -> Iterator[Finding]:
         how = f"through a pooler in {mode} mode, which is supported" if facts.pooled else "directly"
         yield ok("database-pooler", f"connected to PostgreSQL {how}")
     else:
-        do = schemas.CHANGE_POOLING
-        yield error("database-pooler", schemas.STATEMENT_POOLING, f"{do[:1].upper()}{do[1:]}.")
+        do = poolers.CHANGE_POOLING
+        yield error("database-pooler", poolers.STATEMENT_POOLING, f"{do[:1].upper()}{do[1:]}.")
 
 
 def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -> Iterator[Finding]:

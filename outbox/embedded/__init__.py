@@ -27,7 +27,7 @@ from outbox.embedded.binaries import postgres_servers, redis_servers
 from outbox.embedded.errors import EmbeddedServerError
 from outbox.embedded.postgres import PostgresServer
 from outbox.embedded.server import EmbeddedServer
-from outbox.embedded.system import as_account, free_port, postgres_account
+from outbox.embedded.system import free_port
 from outbox.embedded.valkey import ValkeyServer
 
 __all__ = [
@@ -39,5 +39,3 @@ __all__ = [
     "postgres_servers",
     "redis_servers",
 ]
-
-_as_account, _postgres_account = as_account, postgres_account  # TRANSITION: use outbox.embedded.system

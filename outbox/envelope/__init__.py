@@ -87,5 +87,3 @@ __all__ = [
     "uuid7",
     "wire",
 ]
-
-decode_alike = decode_uniform  # TRANSITION: use decode_uniform

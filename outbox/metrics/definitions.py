@@ -22,10 +22,6 @@ class Metric:
     exporter: Literal["relay", "consumer", "both", "state"]
     help: str
 
-    @property
-    def of(self) -> str:  # TRANSITION: use exporter
-        return self.exporter
-
 
 METRICS: Final = (
     Metric(

@@ -43,6 +43,3 @@ __all__ = [
     "redis_memory",
     "status",
 ]
-
-
-aside = failure_counts  # TRANSITION: use failure_counts

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
@@ -35,8 +36,8 @@ def opened(
     )
     try:
         url = settings.database_url.get_secret_value()
-        with schemas.connect(url, "outbox operations", autocommit=True) as connection:
-            with schemas.answering(connection, database_seconds) if database_seconds else nullcontext():
+        with connections.connect(url, "outbox operations", autocommit=True) as connection:
+            with connections.response_timeout(connection, database_seconds) if database_seconds else nullcontext():
                 schemas.check_revision(connection, "outbox", settings.schema_name)
             yield Store(settings.schema_name), connection, transport
     finally:

@@ -12,7 +12,7 @@ from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.models import FailureCounts, Overview
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status, count_failures
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, open_transactions, prepared_transactions
 from outbox.transport import Router, queue_of
@@ -28,8 +28,8 @@ def failure_counts(
     """
     url = settings.database_url.get_secret_value()
     with (
-        schemas.connect(url, "consumer metrics", autocommit=True) as connection,
-        schemas.answering(connection, seconds),
+        connections.connect(url, "consumer metrics", autocommit=True) as connection,
+        connections.response_timeout(connection, seconds),
     ):
         dead, waiting = count_failures(connection, consumer_schema)
         return FailureCounts(_subscriptions(connection, consumer_schema), dead, waiting)
@@ -68,7 +68,7 @@ def overview(
     """
     with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
         found, known = collect_status(store, connection, transport, consumer_schema, seconds, MONITORING_COUNT_LIMIT)
-        with schemas.answering(connection, seconds):
+        with connections.response_timeout(connection, seconds):
             sizes = store.status.sizes(connection)
             sizes |= consumer_extension().table_sizes(connection, consumer_schema)
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)

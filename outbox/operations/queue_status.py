@@ -9,7 +9,7 @@ from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
 from outbox.operations.models import QueueStatus
 from outbox.operations.stream_status import count_failures, groups_by_stream
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.transport import Marker, queue_of
 
@@ -26,7 +26,7 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
         TransportError: Redis is unavailable or all queues are unusable. If only some are, they are logged and omitted.
     """
     with opened(settings, database_seconds=DATABASE_TIMEOUT_SECONDS) as (store, connection, transport):
-        with schemas.answering(connection, DATABASE_TIMEOUT_SECONDS):
+        with connections.response_timeout(connection, DATABASE_TIMEOUT_SECONDS):
             recorded = [head.stream for head in store.batches.heads(connection) if is_queue(head.stream)]
             groups = groups_by_stream(store.groups.all(connection))
             dead, waiting = map(_by_queue, count_failures(connection, consumer_schema))

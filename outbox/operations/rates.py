@@ -192,7 +192,3 @@ def _consumer_problems(found: Overview) -> Iterator[Finding]:
                 f"queue {queue.queue} has {format_count(queue.orphaned, 'orphaned job')} with an expired or lost claim",
                 "Check that a worker is running. It reclaims orphaned jobs automatically.",
             )
-
-
-look = take_snapshot  # TRANSITION: use take_snapshot
-PATIENCE_SECONDS = RESPONSE_TIMEOUT_SECONDS  # TRANSITION: use RESPONSE_TIMEOUT_SECONDS

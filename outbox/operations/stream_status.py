@@ -12,8 +12,8 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.models import GroupStatus, SideStreamStatus, Status, StreamStatus
-from outbox.postgres import schema as schemas
-from outbox.relay.streams import own_markers, stale
+from outbox.postgres import connections
+from outbox.relay.streams import own_markers, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, side_stream, topic_of
@@ -53,7 +53,7 @@ def collect_status(
     """Return `status` without replay streams. The number of round trips is independent of the number of streams."""
 
     def with_timeout(query: Callable[[], T]) -> T:
-        with schemas.answering(connection, seconds):
+        with connections.response_timeout(connection, seconds):
             return query()
 
     newest, heads, outbox = with_timeout(
@@ -100,7 +100,7 @@ def collect_status(
         unsealed,
         [_stream_status(each, shares, stored) for each in observed],
         [],
-        stale(markers, epoch),
+        stale_reason(markers, epoch),
         location.moved,
     ), stored
 

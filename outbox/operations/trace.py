@@ -21,7 +21,7 @@ from outbox.errors import TransportError
 from outbox.extension import consumer_extension
 from outbox.operations import opened
 from outbox.operations.trace_report import GroupTrace, Trace
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
@@ -59,7 +59,7 @@ def trace(
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
         event, searched = _find(store, connection, event_id, search_seconds)
-        with schemas.answering(connection, _DATABASE_SECONDS):
+        with connections.response_timeout(connection, _DATABASE_SECONDS):
             found = Trace(
                 event_id,
                 store.events.now(connection),

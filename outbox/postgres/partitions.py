@@ -177,8 +177,6 @@ class Partitions:
             self._due = time.monotonic() + min(_FIRST_PAUSE_SECONDS * 2 ** min(self._failures - 1, 10), longest)
         return created
 
-    make = create  # TRANSITION: use create
-
     def _name_exists(self, connection: Connection, low: int, high: int) -> bool:
         """Whether another relation has the name that the partition would get."""
         name = self._name(low, high)

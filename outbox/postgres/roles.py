@@ -158,8 +158,3 @@ def _block(body: str) -> str:
     while f"${tag}$" in body:
         tag += "_"
     return f"DO ${tag}$ BEGIN {body} END ${tag}$;"
-
-
-UPKEEP = MAINTENANCE  # TRANSITION: use MAINTENANCE
-both = merge_privileges  # TRANSITION: use merge_privileges
-Rights = Privileges  # TRANSITION: use Privileges

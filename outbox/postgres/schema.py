@@ -239,18 +239,3 @@ def include_object(item: Any, name: str | None, kind: str, _reflected: bool = Tr
     """
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
     return table is None or not _MANAGED_TABLES.fullmatch(table)
-
-
-connect = connections.connect  # TRANSITION: use connections
-engine = connections.engine  # TRANSITION: use connections
-check_server = connections.check_server  # TRANSITION: use connections
-answering = connections.response_timeout  # TRANSITION: use connections
-TRIED = connections.SUPPORTED_VERSIONS  # TRANSITION: use connections
-CHANGE_POOLING = poolers.CHANGE_POOLING  # TRANSITION: use poolers
-STATEMENT_POOLING = poolers.STATEMENT_POOLING  # TRANSITION: use poolers
-is_pooled = poolers.is_pooled  # TRANSITION: use poolers
-is_statement_pooling = poolers.is_statement_pooling  # TRANSITION: use poolers
-refusing_statement_pooling = poolers.refusing_statement_pooling  # TRANSITION: use poolers
-shares_prepared = poolers.shares_prepared  # TRANSITION: use poolers
-serves = is_compatible  # TRANSITION: use is_compatible
-no_tables = missing_tables_error  # TRANSITION: use missing_tables_error

@@ -14,8 +14,6 @@ batch number stands by and retries later.
 """
 
 from outbox.relay.context import Counts
-from outbox.relay.loop import Relay, is_retryable
+from outbox.relay.loop import Relay
 
 __all__ = ["Counts", "Relay"]
-
-_worth_retrying = is_retryable  # TRANSITION: use outbox.relay.loop.is_retryable

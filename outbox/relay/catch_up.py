@@ -21,8 +21,7 @@ from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Connection
 from outbox.telemetry import Published, StreamBehind
-from outbox.transport import Marker, Part
-from outbox.transport.base import topic_of
+from outbox.transport import Marker, Part, topic_of
 
 _log = logging.getLogger("outbox.relay")
 
@@ -104,7 +103,7 @@ class CatchUp:
                 marker = self._epochs.marker(batch)
                 part = self._epochs.part(share, found, marker, wire(rows, marker.label))
                 (reply,) = self._context.transport.publish([part])
-                self._context.heartbeat.step()
+                self._context.heartbeat.record_progress()
                 if reply != marker:
                     reply = self._epochs.check_owners({name: reply})[name]
                 if isinstance(reply, TransportError):

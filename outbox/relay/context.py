@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from outbox.errors import SettingsError
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.scheduler import Timer
@@ -14,8 +15,7 @@ from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import Heartbeat
-from outbox.transport import Router, Transport
-from outbox.transport.base import Wait
+from outbox.transport import Router, Transport, Wait
 
 #: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
 _TIME_SLICE_SECONDS = 0.25
@@ -73,7 +73,7 @@ class RelayContext:
             self._connection = None  # belongs to the parent process
             raise SettingsError("a Relay that connected before a fork cannot be used after it; create one per process")
         if self._connection is None or self._connection.closed:
-            self._connection = schemas.connect(
+            self._connection = connections.connect(
                 self.settings.database_url.get_secret_value(), self.store.application, "direct", autocommit=True
             )
             self._process_id = os.getpid()

@@ -53,11 +53,11 @@ class EpochTracker:
             )
 
     def _adopt(self, connection: Connection) -> None:
-        self._context.heartbeat.into("the adoption of a restored outbox", _ADOPTION_SECONDS)
+        self._context.heartbeat.enter_operation("the adoption of a restored outbox", _ADOPTION_SECONDS)
         try:
             moves.adopt(connection, self._context.store.schema, self._context.store.epochs.timeline(connection))
         finally:
-            self._context.heartbeat.out()
+            self._context.heartbeat.exit_operation()
 
     def marker(self, batch: Batch) -> Marker:
         """Return a batch's marker in the current epoch."""

@@ -25,7 +25,7 @@ from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import moves
 from outbox.telemetry import Observer, RoundFailed, StandBy, WaitedInVain
-from outbox.telemetry.health import reason
+from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
 
 _log = logging.getLogger("outbox.relay")
@@ -79,7 +79,7 @@ class Relay:
                 WAITAOF.
         """
         settings, idle_since = self._context.settings, time.monotonic()
-        self._context.heartbeat.begin()
+        self._context.heartbeat.start()
         try:
             while not self._context.stopping.is_set():
                 counts = retry_until_done(
@@ -106,7 +106,7 @@ class Relay:
 
     def stop(self) -> None:
         """Make `run` return after the batches in flight. Safe to call from a signal handler or another thread."""
-        self._context.heartbeat.stops()
+        self._context.heartbeat.record_shutdown()
         self._context.stopping.set()
 
     def close(self) -> None:
@@ -116,18 +116,18 @@ class Relay:
         self._context.transport.close()
 
     def _on_failure(self, error: BaseException) -> None:
-        self._context.heartbeat.waits(reason(error))
+        self._context.heartbeat.record_failure(outage_reason(error))
         self._context.disconnect()
 
     def _beat(self) -> None:
         """Record a completed iteration, and any failing streams, in the heartbeat."""
         if self._failures.codes:
-            self._context.heartbeat.step()
-            self._context.heartbeat.waits(
+            self._context.heartbeat.record_progress()
+            self._context.heartbeat.record_failure(
                 "cannot publish to " + ", ".join(f"{name}: {code}" for name, code in self._failures.codes.items())
             )
         else:
-            self._context.heartbeat.beat()
+            self._context.heartbeat.record_success()
 
     def run_once(self) -> Counts:
         """Run one iteration: check the markers if due, then seal and publish new events.
@@ -189,7 +189,7 @@ class Relay:
         sealed = self._sealer.seal(1)
         while sealed:
             counts.sealed += sum(encoded.batch.events for encoded in sealed)
-            self._context.heartbeat.step()
+            self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
             last = sealed[-1].batch.done or self._context.stopping.is_set() or time.monotonic() >= until
             ahead = None if last else self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)

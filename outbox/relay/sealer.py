@@ -13,7 +13,7 @@ from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
 from outbox.telemetry import Sealed
-from outbox.transport.base import stream_of, topic_of
+from outbox.transport import stream_of, topic_of
 
 #: Maximum events per batch across all streams.
 _MAX_BATCH_ROWS = 10_000

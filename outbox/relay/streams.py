@@ -13,8 +13,7 @@ from outbox.errors import OtherOutbox, SettingsError, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
 from outbox.scheduler import Timer
 from outbox.store import Connection, StreamHead
-from outbox.transport import Marker, Transport
-from outbox.transport.base import topic_of
+from outbox.transport import Marker, Transport, topic_of
 
 
 @dataclass(slots=True)
@@ -122,9 +121,6 @@ def stale_reason(markers: Mapping[str, Marker | TransportError | None], epoch: i
     """Return the reason that a database in `epoch` cannot publish, or None if it can."""
     later = [(name, found) for name, found in markers.items() if isinstance(found, Marker) and found.epoch > epoch]
     return str(StaleRelay(later[0][0], later[0][1].epoch, epoch)) if later else None
-
-
-stale = stale_reason  # TRANSITION: use stale_reason
 
 
 def is_other_outbox(owner: str | TransportError | None, outbox: str) -> bool:

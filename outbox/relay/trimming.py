@@ -9,8 +9,7 @@ from outbox.relay.context import RelayContext
 from outbox.relay.streams import Stream, Streams, is_other_outbox
 from outbox.store import Connection, Group
 from outbox.telemetry import Trimmed
-from outbox.transport import Marker
-from outbox.transport.base import GroupState, StreamState, batch_number, is_queue
+from outbox.transport import GroupState, Marker, StreamState, batch_number, is_queue
 
 _REFRESH_SECONDS = 60.0
 #: Groups with longer names are considered external and are not stored.

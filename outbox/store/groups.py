@@ -86,5 +86,3 @@ class GroupQueries:
             """)
         )
         return {(stream, name): age for stream, name, age in rows}
-
-    __call__ = all  # TRANSITION: use all

@@ -56,5 +56,3 @@ class PauseQueries:
                 """),
                 ([stream for stream, _ in paused], [reason for _, reason in paused]),
             )
-
-    __call__ = all  # TRANSITION: use all

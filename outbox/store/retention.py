@@ -132,7 +132,7 @@ class PartitionQueries:
         low = max((found.high for found in present if found.low <= newest), default=0)
         if newest - low > 2 * rows:  # after a long relay outage, the gap stays in the default partition
             low = newest - newest % rows
-        return self._partitions.make(connection, low, newest + ahead * rows, rows, busy=newest + rows)
+        return self._partitions.create(connection, low, newest + ahead * rows, rows, busy=newest + rows)
 
     def positions_ahead(self, connection: Connection) -> int:
         """Count the positions after the newest event that range partitions cover without a gap."""
@@ -154,8 +154,6 @@ class PartitionQueries:
         ).fetchone()
         assert row is not None
         return int(row[0])
-
-    __call__ = all  # TRANSITION: use all
 
 
 def _newest_position(statements: Statements, connection: Connection) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from outbox.postgres import schema as schemas
+from outbox.postgres import poolers
 from outbox.store.statements import Connection
 
 
@@ -97,7 +97,7 @@ def database_facts(connection: Connection) -> DatabaseFacts:
         with connection.transaction():
             return facts
     except psycopg.OperationalError as error:
-        if not schemas.is_statement_pooling(error):
+        if not poolers.is_statement_pooling(error):
             raise
         return replace(facts, transactions=False)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox.postgres import schema as schemas
+from outbox.postgres import poolers
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import BEGINNING, Window
@@ -63,7 +63,7 @@ class StatusQueries:
 
         Returns None behind a pooler, whose sessions keep the name of their last client.
         """
-        if schemas.is_pooled(connection):
+        if poolers.is_pooled(connection):
             return None
         row = connection.execute(
             """

@@ -113,15 +113,6 @@ class Heartbeat:
             )
         return LoopHealth(name, "waits" if waiting_for else "ok", seconds, waiting_for or activity)
 
-    begin = start  # TRANSITION: use start
-    beat = record_success  # TRANSITION: use record_success
-    step = record_progress  # TRANSITION: use record_progress
-    waits = record_failure  # TRANSITION: use record_failure
-    into = enter_operation  # TRANSITION: use enter_operation
-    out = exit_operation  # TRANSITION: use exit_operation
-    stops = record_shutdown  # TRANSITION: use record_shutdown
-    look = check  # TRANSITION: use check
-
     def _timestamp(self, offset: int) -> float:
         return float(struct.unpack_from("d", self._memory, offset)[0])
 
@@ -158,7 +149,3 @@ def outage_reason(error: BaseException) -> str:
     if isinstance(error, StaleRelay):
         return f"stream {error.stream} has a newer epoch than this database"
     return "PostgreSQL is unavailable or rejected a statement"
-
-
-PULSE_BYTES = HEARTBEAT_BYTES  # TRANSITION: use HEARTBEAT_BYTES
-reason = outage_reason  # TRANSITION: use outage_reason

@@ -162,7 +162,6 @@ def configure_logging(
     processes: int = 1,
     threads: int = 1,
     force: bool = False,
-    again: bool = False,  # TRANSITION: use force
 ) -> None:
     """Log to standard error, one line per record.
 
@@ -182,7 +181,7 @@ def configure_logging(
     handler = _ProcessSafeHandler() if processes > 1 else logging.StreamHandler()
     text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {writer}%(message)s")
     handler.setFormatter(JsonFormatter() if log_format is LogFormat.JSON else text)
-    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=force or again)
+    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=force)
     for name in ("outbox", "consumer"):
         logging.getLogger(name).setLevel(numeric)
     # The pool logs a long traceback for a lost connection, which is already reported in one line.
@@ -223,6 +222,3 @@ def redact_standard_error() -> None:
     threading.excepthook = report_thread_exception
     if logging.lastResort:
         logging.lastResort.setFormatter(PlainFormatter())
-
-
-guard_standard_error = redact_standard_error  # TRANSITION: use redact_standard_error

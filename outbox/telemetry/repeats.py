@@ -64,9 +64,3 @@ class RepeatLimiter:
                 del self._occurrences[key]
             occurrences.previous_count, occurrences.interval_end = occurrences.count, now + SECONDS
         return summaries
-
-    meet = record  # TRANSITION: use record
-    more = take_summaries  # TRANSITION: use take_summaries
-
-
-Kind = RepeatKey  # TRANSITION: use RepeatKey

@@ -259,8 +259,3 @@ def _mark_failed(span: Span | None, describe_error: Callable[[], str]) -> None:
             text = redact(describe_error())
             span.set_attribute("error.type", text.partition(":")[0])
             span.set_status(Status(StatusCode.ERROR, text))
-
-
-current = current_headers  # TRANSITION: use current_headers
-joined = merge_headers  # TRANSITION: use merge_headers
-handling = HandlerSpan  # TRANSITION: use HandlerSpan

@@ -11,7 +11,7 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any, Literal
 
-from outbox.envelope import Envelope, Run, decode, decode_alike
+from outbox.envelope import Envelope, Run, decode, decode_uniform
 from outbox.errors import UndecodableEntry
 from outbox.transport.naming import topic_of
 
@@ -135,7 +135,7 @@ def decode_ahead(deliveries: Sequence[Delivery]) -> None:
     for (stream, _, count), alike in groupby(deliveries, _shape):
         some = list(alike)
         events = (
-            decode_alike(topic_of(stream), [delivery.fields for delivery in some]) if count == 1 < len(some) else None
+            decode_uniform(topic_of(stream), [delivery.fields for delivery in some]) if count == 1 < len(some) else None
         )
         if events is not None:
             for delivery, event in zip(some, events, strict=True):

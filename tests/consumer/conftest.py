@@ -12,7 +12,7 @@ import sqlalchemy
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.postgres import schema
+from outbox.postgres import connections
 from outbox.transport import MemoryTransport
 from tests.support.wallet import Database
 
@@ -26,7 +26,7 @@ def database(database_url: str) -> Iterator[Database]:
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
-    made = schema.engine(database_url, "handlers")
+    made = connections.engine(database_url, "handlers")
     yield made
     made.dispose()
 

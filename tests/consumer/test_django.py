@@ -17,7 +17,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox import Event, NoTransaction, SettingsError, record
 from outbox.envelope import uuid7
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections as postgres_connections
 from outbox.transport import Delivery
 
 APPLIED, RETRY = Outcome.APPLIED, Outcome.RETRY
@@ -84,7 +84,7 @@ class Shop:
 
     def __init__(self, url: str) -> None:
         self.url, self.work = url, lambda: None
-        self.engine = schemas.engine(f"{url}?options=-c%20TimeZone%3DAsia/Riyadh", "test")
+        self.engine = postgres_connections.engine(f"{url}?options=-c%20TimeZone%3DAsia/Riyadh", "test")
         self.consumer = Consumer("shop", topics=["orders"])
         self.consumer.on("order.placed", raw=True)(self._handle)
         self.processor = Processor(self.consumer, self.engine)

@@ -26,7 +26,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox import NoTransaction, SchemaError, SettingsError
 from outbox.errors import InvalidKey
-from outbox.postgres import schema
+from outbox.postgres import connections, schema
 from tests.support.bouncer import Bouncer
 from tests.support.drivers import ASYNC, SYNC, Doing, dialect, opened, opened_async
 from tests.support.proxy import Proxy, port_of, through
@@ -298,7 +298,7 @@ def test_failed_handler_releases_its_key(url: str, raw: bool) -> None:
         if event.payload["n"] == 1:
             raise ZeroDivisionError
 
-    engine = schema.engine(url, "test", poolclass=NullPool)
+    engine = connections.engine(url, "test", poolclass=NullPool)
     batch = deliveries(*(entry("credited", {"n": n}) for n in (1, 2, 3)))
     assert Processor(consumer, engine).process(batch) == [Outcome.RETRY, Outcome.APPLIED, Outcome.APPLIED]
     assert found == [(1, True), (2, True), (3, False)]

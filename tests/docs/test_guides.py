@@ -34,7 +34,7 @@ from outbox import Event, record
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport.base import StreamInfo
+from outbox.transport import StreamInfo
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually

@@ -17,7 +17,7 @@ from consumer import Envelope
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Delivery
 from tests.support.paths import ROOT
 
@@ -41,7 +41,7 @@ class Shop:
         self.module = ModuleType("wallet")
         code = "\n\n".join(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL))
         exec(compile(code, "handlers.md", "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
-        self.engine = schemas.engine(url, "page")
+        self.engine = connections.engine(url, "page")
         self.processor = Processor(self.module.wallet, self.engine)
         self.connection = psycopg.connect(url, autocommit=True)
         self.connection.execute(TABLES)

@@ -15,11 +15,10 @@ from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, jobs
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport import ListTransport
-from outbox.transport.base import JobState
+from outbox.transport import JobState, ListTransport
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -38,7 +37,7 @@ def test_job_snippets(database_url: str, redis_url: str, prefix: str) -> None:
     producer = run("record")
     mailer = run("work", deliver=lambda to, idempotency_key: sent.append((to, idempotency_key)) or len(sent))["mailer"]
     assert isinstance(mailer, Consumer)
-    engine = schemas.engine(database_url, "shop")
+    engine = connections.engine(database_url, "shop")
     with Session(engine) as session, session.begin():
         receipt = producer["pay"](session, SimpleNamespace(id="o1", email="a@shop.example"))
     engine.dispose()

@@ -19,7 +19,7 @@ from outbox.cli import app
 from outbox.cli import top_screen as top
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.rates import Rates, StatusSnapshot
-from outbox.transport.base import QueueState
+from outbox.transport import QueueState
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.snippets import shown
 

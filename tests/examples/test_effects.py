@@ -29,8 +29,7 @@ from examples.effects.servers import Held, Mailbox, PaymentApi
 from outbox import Event, Job, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport import ListTransport
-from outbox.transport.base import is_queue, queue_of
+from outbox.transport import ListTransport, is_queue, queue_of
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 

@@ -29,8 +29,9 @@ from consumer.worker import Worker
 from outbox import doctor as outbox_doctor
 from outbox import operations, record
 from outbox.errors import SettingsError
+from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
-from outbox.store import keeps_session
+from outbox.store import is_session_pooled
 from tests.support import forkserver
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
@@ -400,7 +401,7 @@ def test_statement_pooling_is_refused(
     for number, work in enumerate(refused):
         with pytest.raises(SettingsError) as caught:
             work()
-        assert str(caught.value) == f"DATABASE_URL: {schemas.STATEMENT_POOLING}; {schemas.CHANGE_POOLING}", number
+        assert str(caught.value) == f"DATABASE_URL: {poolers.STATEMENT_POOLING}; {poolers.CHANGE_POOLING}", number
     assert bench.length() == 0
     code, said = command(bench, "consumer", "reconcile", "tests.support.relay_harness:ledger")
     assert (code, said) == (1, f"error: {caught.value}\n")
@@ -463,7 +464,7 @@ def test_the_mode_is_told_apart_while_another_client_comes_and_goes(bouncer: Bou
         thread = threading.Thread(target=come_and_go)
         thread.start()
         try:
-            assert [number for number in range(200) if keeps_session(one, other)] == []
+            assert [number for number in range(200) if is_session_pooled(one, other)] == []
         finally:
             enough.set()
             thread.join()

@@ -702,7 +702,9 @@ def test_o_39_whoever_does_nothing_itself_makes_jobs_of_the_dead_ready(
     def works() -> bool:
         with suppress(StreamUnusable):
             worker.run_once()
-            return worker._fetcher.limits.too_many_dead if state == "paused" else worker._fetcher.limits.too_many_retries
+            return (
+                worker._fetcher.limits.too_many_dead if state == "paused" else worker._fetcher.limits.too_many_retries
+            )
         return state == "has no queue"
 
     eventually(works)

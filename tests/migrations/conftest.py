@@ -8,10 +8,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox.postgres import schema
+from outbox.postgres import connections
 
 
 @pytest.fixture
 def database(database_url: str) -> Iterator[psycopg.Connection[Any]]:
-    with schema.connect(database_url, "test", autocommit=True) as connection:
+    with connections.connect(database_url, "test", autocommit=True) as connection:
         yield connection

@@ -24,7 +24,7 @@ from outbox import Event, SettingsError, Writer, record
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.errors import SchemaError
 from outbox.migrate import migrate
-from outbox.postgres import schema
+from outbox.postgres import connections, schema
 from outbox.store import Store
 from tests.support.forkserver import Child
 from tests.support.migrations import NAMES, OUTBOX, insert, tables
@@ -277,7 +277,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
             "INSERT INTO outbox (event_id, topic, type, data) "
             "SELECT gen_random_uuid(), 'a', 'b', '1' FROM generate_series(1, 20000)"
         )
-    with producing(database_url) as producer, schema.connect(database_url, "test", autocommit=True) as connection:
+    with producing(database_url) as producer, connections.connect(database_url, "test", autocommit=True) as connection:
         for branch in BRANCHES:
             schema.upgrade(database_url, branch)
             schema.upgrade(database_url, branch, schema="another")
@@ -289,7 +289,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
 def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_database_url: str) -> None:
     """Upgrade 200,000 rows (the case specifies a million) from the first revision while producers write."""
     config = schema._config("outbox", "public")
-    with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, "outbox_0001")
     with psycopg.connect(empty_database_url) as connection:
@@ -310,7 +310,7 @@ def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], s
     for branch in BRANCHES:
         schema.upgrade(ours, branch, schema=name)
     config = schema._config("outbox", name)
-    with schema.engine(theirs, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(theirs, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, "outbox_0002")
     before = tables(theirs)
@@ -320,7 +320,7 @@ def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], s
         assert tables(theirs) == before
         migrate(connection, "outbox", schema=name)
         connection.commit()
-    with schema.engine(theirs, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(theirs, "test", poolclass=NullPool).begin() as opened:
         for _ in range(2):  # the second call changes nothing
             migrate(opened, schema=name)
     assert tables(theirs) == tables(ours)
@@ -329,7 +329,7 @@ def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], s
 
 def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
     config = schema._config("outbox", "public")
-    with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, "outbox_0001")
     with psycopg.connect(empty_database_url) as long, ThreadPoolExecutor() as pool:
@@ -372,11 +372,11 @@ def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empt
 def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_database_url: str) -> None:
     """Includes a detached partition, and producers without EXECUTE privileges."""
     config = schema._config("outbox", "public")
-    with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as connection:
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as connection:
         config.attributes["connection"] = connection
         alembic.command.upgrade(config, "outbox_0005")
         connection.exec_driver_sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
-    with schema.connect(empty_database_url, "test", autocommit=True) as database:
+    with connections.connect(empty_database_url, "test", autocommit=True) as database:
         assert Store().partitions.create(database, 1000, 1) == 2
         database.execute("ALTER TABLE outbox DETACH PARTITION outbox_0_1000")
         schema.upgrade(empty_database_url, "outbox")
@@ -401,7 +401,7 @@ def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_dat
 def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
     """Old rows record truncation only in their text. They must not be requeued."""
     config = schema._config("consumer", "public")
-    with schema.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, "consumer_0003")
     with psycopg.connect(empty_database_url) as connection:
@@ -429,7 +429,7 @@ def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresSer
         assert connection.info.server_version // 10_000 == 15
         record(connection, Event(topic="a", type="b", payload={"n": 1}, headers={"a": "b"}))
         connection.execute("""SELECT outbox_record('a', 'c', '{"n":2}', p_headers => '{"a": "b"}')""")
-    with schema.connect(url, "test", autocommit=True) as connection:
+    with connections.connect(url, "test", autocommit=True) as connection:
         assert Store().partitions.create(connection, 1000, 1) == 2
         found_rows = connection.execute("SELECT payload FROM outbox_events ORDER BY position").fetchall()
         with pytest.raises(psycopg.errors.CheckViolation):

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 
 from outbox import Event, Writer, record
-from outbox.postgres import schema
+from outbox.postgres import connections, schema
 from outbox.store import Store
 from tests.support.catalog import existing_partitions
 from tests.support.migrations import NAMES, OUTBOX, insert, tables
@@ -69,7 +69,7 @@ def test_concurrent_callers_create_each_partition_once(database_url: str) -> Non
     barrier = threading.Barrier(6)
 
     def make(_n: int) -> int:
-        with schema.connect(database_url, "test", autocommit=True) as connection:
+        with connections.connect(database_url, "test", autocommit=True) as connection:
             barrier.wait()
             made = 0
             while len(existing_partitions(connection, "public", "outbox")) < 9:
@@ -97,7 +97,7 @@ def test_a_writer_that_holds_the_default_partition_is_not_waited_for(
 def test_partitions_are_created_in_quoted_schemas(empty_database_url: str) -> None:
     for name in NAMES:
         schema.upgrade(empty_database_url, "outbox", schema=name)
-    with schema.connect(empty_database_url, "test", autocommit=True) as connection:
+    with connections.connect(empty_database_url, "test", autocommit=True) as connection:
         connection.execute("SET search_path = ''")
         for name in NAMES:
             assert Store(name).partitions.create(connection, 1000, 1) == 2

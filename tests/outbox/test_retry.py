@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox.errors import SettingsError, TransportUnavailable
-from outbox.relay import _worth_retrying as worth_the_relays_retry
+from outbox.relay import is_retryable as worth_the_relays_retry
 from outbox.retry import Stop, retry_until_done
 
 

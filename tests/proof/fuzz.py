@@ -41,7 +41,7 @@ import consumer.cli
 import outbox.cli
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import FailedMessage
-from consumer.operations.views import fields_shown, letter_line, letter_told, pairs_of, record
+from consumer.operations.views import dead_letter_lines, failure_line, failure_record, field_pairs, field_records
 from consumer.processing import outcomes
 from consumer.settings import ConsumerSettings
 from consumer.testing import envelope
@@ -52,7 +52,7 @@ from outbox.errors import InvalidEvent, SettingsError, UndecodableEntry
 from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings, RelaySettings
 from outbox.transport import stream as streams
-from tests.proof.evidence import record as record_figures
+from tests.proof.evidence import failure_record as record_figures
 from tests.support.relay_harness import TOPIC, RelayHarness, ledger
 from tests.support.waiting import eventually
 
@@ -166,8 +166,8 @@ def show(texts: Sequence[str | None], number: int, parts: Sequence[bytes]) -> No
     letter = FailedMessage(
         number, None, topic or "", kind, key, number, "undecodable", error, error, number, now, now, topic or "", "1-1"
     )
-    json.dumps([record(letter), fields_shown(pairs_of(parts), payload=True)])
-    lines = [letter_line(letter), *letter_told("readers", letter, parts, payload=True)]
+    json.dumps([failure_record(letter), field_records(field_pairs(parts), payload=True)])
+    lines = [failure_line(letter), *dead_letter_lines("readers", letter, parts, payload=True)]
     assert all(map(str.isprintable, lines))
 
 

@@ -16,7 +16,7 @@ from consumer import Consumer
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
-from outbox.postgres import schema
+from outbox.postgres import connections
 from outbox.transport import Delivery
 
 TABLES = """
@@ -77,7 +77,7 @@ class Bank(ExitStack):
         self.connection.execute(TABLES)
 
     def engine(self, prepare_threshold: int | None = 5) -> sqlalchemy.Engine:
-        engine = schema.engine(self.url, "test")
+        engine = connections.engine(self.url, "test")
         sqlalchemy.event.listen(engine, "connect", lambda raw, _: setattr(raw, "prepare_threshold", prepare_threshold))
         self.callback(engine.dispose)
         return engine

@@ -17,7 +17,8 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import dict_row
 
-from outbox.embedded import EmbeddedServer, EmbeddedServerError, _postgres_account
+from outbox.embedded import EmbeddedServer, EmbeddedServerError
+from outbox.embedded.system import postgres_account
 
 
 class Bouncer(EmbeddedServer):
@@ -40,7 +41,7 @@ class Bouncer(EmbeddedServer):
         program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
         if program is None:
             raise EmbeddedServerError("no pgbouncer: apt-get install pgbouncer")
-        self._account = _postgres_account()  # it refuses to be root
+        self._account = postgres_account()  # it refuses to be root
         self._target = conninfo_to_dict(target)
         said = subprocess.run([program, "--version"], capture_output=True, text=True).stdout
         self.version = tuple(int(number) for number in re.findall(r"\d+", said)[:2])

@@ -9,7 +9,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.processing.outcomes import Outcome
-from outbox.transport.base import Delivery
+from outbox.transport import Delivery
 from tests.support.wallet import deliveries, entry, wallet
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome

@@ -18,7 +18,7 @@ from consumer import Consumer, Envelope
 from consumer.processing.invocation import Invocation, close_thread
 from consumer.processing.transactions import driver_connection
 from outbox.envelope import uuid7
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Delivery
 
 CallHandler = Callable[..., None]
@@ -55,7 +55,7 @@ _numbers = itertools.count(1)
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
-    made = schemas.engine(database_url, "kinds", pool_size=1, max_overflow=0, pool_timeout=5)
+    made = connections.engine(database_url, "kinds", pool_size=1, max_overflow=0, pool_timeout=5)
     Base.metadata.create_all(made)
     with made.begin() as connection:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))

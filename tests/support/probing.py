@@ -45,6 +45,3 @@ def health(port: int, path: str = "/livez") -> tuple[int, dict[str, dict[str, An
     report = json.loads(body)
     assert report["status"] == ("ok" if status == 200 else "failing")
     return status, {loop["name"]: loop for loop in report["loops"]}
-
-
-asked = http_request  # TRANSITION: use http_request

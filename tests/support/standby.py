@@ -9,7 +9,8 @@ from pathlib import Path
 
 import psycopg
 
-from outbox.embedded import PostgresServer, _as_account, _postgres_account
+from outbox.embedded import PostgresServer
+from outbox.embedded.system import as_account, postgres_account
 from tests.support.waiting import eventually
 
 #: Settings that allow replication.
@@ -20,7 +21,7 @@ def folder(server: PostgresServer, name: str) -> Path:
     """Create a directory that the server can write to."""
     created = server.data_dir / name
     created.mkdir()
-    if account := _postgres_account():
+    if account := postgres_account():
         os.chown(created, *account)
     return created
 
@@ -29,14 +30,14 @@ def base_backup(server: PostgresServer, binaries: Path, name: str) -> Path:
     """Back up the server and return a `data_dir` that starts as a standby."""
     created = folder(server, name)
     command = [binaries / "pg_basebackup", "-d", server.url, "-D", created / "data", "-R", "-c", "fast", "--no-sync"]
-    subprocess.run(command, **_as_account(_postgres_account()), cwd="/", check=True, capture_output=True)
+    subprocess.run(command, **as_account(postgres_account()), cwd="/", check=True, capture_output=True)
     return created
 
 
 def copied(backup: Path, name: str) -> Path:
     """Copy a backup that has not been started."""
     created = shutil.copytree(backup, backup.with_name(name), copy_function=shutil.copy)
-    if account := _postgres_account():
+    if account := postgres_account():
         for path in (created, *created.rglob("*")):
             os.chown(path, *account)
     (created / "data").chmod(0o700)

@@ -121,7 +121,7 @@ def parse_queue_state(queue: str, state: Sequence[Any]) -> QueueState:
 
 def job_row(job: Event) -> tuple[Any, ...]:
     """Convert a job to the row format that the relay reads (`outbox.envelope.ROW`)."""
-    headers = dict(otel.joined(getattr(job, "all_headers", job.headers), otel.current()))
+    headers = dict(otel.merge_headers(getattr(job, "all_headers", job.headers), otel.current_headers()))
     return (
         job.data,
         str(job.id),

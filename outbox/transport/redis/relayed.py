@@ -31,10 +31,8 @@ from outbox.errors import (
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
-from outbox.transport.redis.replies import is_too_old as is_too_old  # TRANSITION: use outbox.transport
-from outbox.transport.redis.replies import parse_info, parse_pairs, query_optional
-from outbox.transport.redis.scripts import PreparedRuns, packed
-from outbox.transport.redis.scripts import Script as Script  # TRANSITION: use redis.scripts
+from outbox.transport.redis.replies import is_too_old, parse_info, parse_pairs, query_optional
+from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, answer
 from outbox.transport.types import Marker, Part, StreamInfo, Wait
 

@@ -26,6 +26,7 @@ from consumer.worker import batch_size as pace
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.envelope import QUEUE_PREFIX, uuid7
 from outbox.errors import DatabaseUnavailable
+from outbox.postgres import connections as postgres_connections
 from outbox.postgres import schema as schemas
 from outbox.transport import Delivery
 from pytest_outbox import missing, started
@@ -322,7 +323,7 @@ def test_jobs_commit_durably_by_default(
     system.worker()  # creates the ledger's partitions
     jobs = [Delivery(f"{QUEUE_PREFIX}payouts", f"1-{number}", system.fields(number)) for number in (1, 2, 3)]
     before("invocation", system.crash, nth=3)
-    engine = schemas.engine(system.url, "test", poolclass=sqlalchemy.NullPool)
+    engine = postgres_connections.engine(system.url, "test", poolclass=sqlalchemy.NullPool)
     assert Processor(consumer, engine, durable_commits=durable_commits).process(jobs) == [APPLIED] * 3
     assert (system.lost, system.effects()) == ([lost], [1, 2, 3])
 

@@ -22,6 +22,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, _worth_retrying
 from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (
@@ -43,8 +44,8 @@ def test_lost_commit_is_not_repeated_after_another_worker_applies_the_event(
     assert port is not None
     batch = deliveries(entry(subject="A"), entry(subject="B"))
     with Proxy(port) as proxy:
-        ours = schemas.engine(database_url.replace(f":{port}", f":{proxy.port}"), "ours")
-        others = schemas.engine(database_url, "others")
+        ours = connections.engine(database_url.replace(f":{port}", f":{proxy.port}"), "ours")
+        others = connections.engine(database_url, "others")
         ours.connect().close()
         proxy.cut_at(b"COMMIT", lambda number: "before" if number == 1 else None)
         a, b = Processor(wallet(), ours), Processor(wallet(), others)
@@ -149,7 +150,7 @@ def test_outage_does_not_count_against_events(
             server.kill()
         credit(event, session)
 
-    engine = schemas.engine(server.url, "away")
+    engine = connections.engine(server.url, "away")
     processor = Processor(bad(handler), engine)
     batch = three()
     for _ in range(3):
@@ -197,7 +198,7 @@ def test_outage_of_another_database_is_a_handler_failure(database: Database, eng
 
 
 def test_a_read_only_server(database: Database, database_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    engine = schemas.engine(f"{database_url}?options=-c%20default_transaction_read_only%3Don", "replica")
+    engine = connections.engine(f"{database_url}?options=-c%20default_transaction_read_only%3Don", "replica")
     with pytest.raises(DatabaseUnavailable):
         Processor(wallet(), engine).process(deliveries(entry()))
     assert errors(caplog) == []
@@ -208,7 +209,7 @@ def test_a_read_only_server(database: Database, database_url: str, caplog: pytes
 def test_locked_ledger_is_not_a_handler_failure(
     option: str, database: Database, database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    engine = schemas.engine(f"{database_url}?options=-c%20{option}%3D50", "locked")
+    engine = connections.engine(f"{database_url}?options=-c%20{option}%3D50", "locked")
     with psycopg.connect(database_url) as other:
         other.execute("LOCK TABLE public.processed_messages")
         with pytest.raises(DatabaseUnavailable):

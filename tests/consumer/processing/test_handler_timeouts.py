@@ -29,7 +29,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import OVERDUE, Processor
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
-from consumer.worker.shared_state import notes
+from consumer.worker.shared_state import allocate_states
 from outbox.errors import HandlerTimeout
 from tests.support.invocation import (
     Account,
@@ -435,7 +435,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             )
 
         for last in (number // 3, 2 * number // 3, number):  # twice it is stopped in the middle
-            crew = WorkerPool(consumer, settings, notes(4))
+            crew = WorkerPool(consumer, settings, allocate_states(4))
             thread = threading.Thread(target=crew.run)
             thread.start()
             try:

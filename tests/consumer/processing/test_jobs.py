@@ -24,7 +24,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable, TransportUnavailable
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Delivery, MemoryTransport, Settled
 from tests.support.waiting import eventually
 
@@ -135,7 +135,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
     consumer, new, known = mailer(), uuid7(), uuid7()
     consumer.job("send")(lambda job, session: "sent")
     put_in_ledger(db, known, "applied")
-    engine = schemas.engine(database_url, "test")
+    engine = connections.engine(database_url, "test")
     jobs = [Delivery(QUEUE, str(n), {b"id": str(n).encode(), b"type": b"send", b"data": b"0"}) for n in (new, known)]
     processor = Processor(consumer, engine)
     with monkeypatch.context() as patched:
@@ -291,7 +291,7 @@ def test_failed_status_update_does_not_block_jobs(
 
 def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], database_url: str) -> None:
     """Its receipt has another token each time."""
-    engine = schemas.engine(database_url, "handlers")
+    engine = connections.engine(database_url, "handlers")
     processor = Processor(mailer(), engine)
     name = str(uuid7())
     for token in ("1", "2"):
@@ -446,7 +446,7 @@ def test_retry_can_be_cancelled_even_when_leased(
 
     waits, leased = queue.put(), queue.put()
     drain(start(consumer), lambda: len(tries) == 2)
-    engine = schemas.engine(database_url, "handlers")
+    engine = connections.engine(database_url, "handlers")
     processor = Processor(consumer, engine)
     db.execute("UPDATE message_failures SET next_attempt_at = now() WHERE event_id = %s", (leased,))
     ((lease,), _) = processor.due(60, 10)

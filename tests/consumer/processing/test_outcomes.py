@@ -18,7 +18,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.envelope import uuid7
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Delivery, MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import (
@@ -391,7 +391,7 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
         )
         for number in range(rounds)
     ]
-    engines = [schemas.engine(database_url, "deadlock?", pool_size=1) for _ in range(2)]
+    engines = [connections.engine(database_url, "deadlock?", pool_size=1) for _ in range(2)]
     outcomes: list[list[Outcome | None]] = [[], []]
     barrier = threading.Barrier(2)
 

@@ -12,8 +12,7 @@ import pytest
 from consumer import Envelope, Order
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable, SettingsError
-from outbox.transport import MemoryTransport
-from outbox.transport.base import Claim, Delivery
+from outbox.transport import Claim, Delivery, MemoryTransport
 from tests.support.failing_handlers import (
     APPLIED,
     RETRY,

@@ -27,7 +27,7 @@ from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.errors import SettingsError
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.telemetry import repeats
 from outbox.transport import Delivery
 from outbox.transport.memory import MemoryTransport
@@ -355,7 +355,7 @@ def test_retries_work_with_any_datestyle(style: str, database: Database, databas
             sql.Identifier(database.connection.info.dbname), sql.Literal(style)
         )
     )
-    engine = schemas.engine(database_url, "another style")
+    engine = connections.engine(database_url, "another style")
     processor = Processor(fails(FailingHandler(ValueError()), Retry(first_seconds=600)), engine)
     assert processor.process(deliveries(entry("bad"))) == [RETRY]
     assert again(processor, database) == [RETRY]

@@ -30,6 +30,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.telemetry import Claimed, Measurement
 from outbox.transport import MemoryTransport
@@ -309,7 +310,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
 @pytest.mark.parametrize("schema", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c$"])
 def test_odd_schema_names(schema: str, empty_database_url: str) -> None:
     schemas.upgrade(empty_database_url, "consumer", schema=schema)
-    engine = schemas.engine(empty_database_url, "odd")
+    engine = connections.engine(empty_database_url, "odd")
     database = Database(empty_database_url)
     batch = deliveries(entry(), entry("renamed", {"name": "B"}, version=2), entry(data=b"{"), entry("renamed"))
     try:
@@ -372,7 +373,7 @@ def test_partitions_are_created_once_and_receive_existing_rows(database: Databas
 
 def test_an_empty_search_path(database: Database, database_url: str) -> None:
     url = f"{database_url}?options=-c%20search_path%3D"
-    engine = schemas.engine(url, "lost")
+    engine = connections.engine(url, "lost")
     with engine.connect() as connection:
         assert connection.execute(text("SHOW search_path")).scalar() in ("", '""')
     transport = MemoryTransport()

@@ -61,7 +61,7 @@ consumer = Consumer("ledger", topics=["jobs"])
 def work(event, connection):
     connection.execute("INSERT INTO done VALUES (%s, %s, pg_backend_pid())", (event.id, os.getpid()))
 
-engine = schema.engine(url, "script")
+engine = connections.engine(url, "script")
 write(engine)
 transport = StreamTransport.from_url(redis_url, timeout_seconds=10, block_seconds=0.1)
 streams = ["jobs", "jobs:@ledger", "others"]
@@ -74,7 +74,7 @@ for _ in range(4):
         continue
     code = 1
     try:
-        own = schema.engine(url, "script")
+        own = connections.engine(url, "script")
         write(own)
         worker = Worker(consumer, settings, transport=transport)
         with own.connect() as connection:

@@ -17,7 +17,7 @@ from consumer.worker.crash_recovery import RecoveredDeliveries, recover
 from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Delivery, MemoryTransport
 from tests.support.waiting import eventually
 
@@ -36,7 +36,7 @@ class Desk:
         def credit(event: Any, connection: Any) -> None:
             connection.execute("INSERT INTO effects VALUES (%s)", (event.id,))
 
-        self.engine = schemas.engine(url, "desk")
+        self.engine = connections.engine(url, "desk")
         self.processor = Processor(consumer, self.engine, patience_seconds=0.1)
         self.transport = MemoryTransport()
         self.transport.open("ledger", [TOPIC])

@@ -26,9 +26,8 @@ from consumer.processing.runner import Runner
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
-from outbox.postgres import schema as schemas
-from outbox.transport import MemoryTransport
-from outbox.transport.base import Delivery
+from outbox.postgres import connections
+from outbox.transport import Delivery, MemoryTransport
 from tests.support.failing_handlers import bad, errors, three
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry, rename, wallet
@@ -45,7 +44,7 @@ def not_for_ever(url: str) -> str:
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
-    made = schemas.engine(not_for_ever(database_url), "handlers")
+    made = connections.engine(not_for_ever(database_url), "handlers")
     yield made
     made.dispose()
 
@@ -67,7 +66,7 @@ def test_rows_locked_by_a_frozen_process_do_not_block_other_events(
     batch = three("credited")
     processor = Processor(wallet(), engine, patience_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
         assert processor.process(batch) == [APPLIED, HELD, APPLIED]
         assert processor.process(deliveries(entry(), first=9)) == [APPLIED]
         assert processor.process(batch[1:2]) == [HELD]
@@ -90,7 +89,7 @@ def test_a_version_that_a_frozen_process_holds_stops_no_other_key(
         entry("renamed", {"name": "other"}, version=1, subject="B"),
     )
     with frozen(database.url) as (ledger, connection):
-        ledger.lock_versions(connection, [Entity(TOPIC, "renamed", "A")])
+        ledger.versions.lock(connection, [Entity(TOPIC, "renamed", "A")])
         assert processor.process(batch) == [APPLIED, HELD, APPLIED]
     assert processor.process(batch) == [DUPLICATE, APPLIED, DUPLICATE]
     assert errors(caplog) == []
@@ -102,17 +101,17 @@ def test_a_dead_letter_that_a_frozen_process_holds_stops_nothing_else(
     batch = deliveries(entry(), entry(data=b"{"), entry())
     processor = Processor(wallet(), engine, patience_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
-        ledger.bury(connection, [DeadLetter(batch[1], None, "undecodable", "", 1)])
+        ledger.dead_letters.insert(connection, [DeadLetter(batch[1], None, "undecodable", "", 1)])
         assert processor.process(batch) == [APPLIED, HELD, APPLIED]
     assert errors(caplog) == []
     assert processor.process(batch) == [DUPLICATE, DEAD, DUPLICATE]
 
 
 def test_role_timeout_shorter_than_the_lock_wait(database: Database, caplog: pytest.LogCaptureFixture) -> None:
-    engine = schemas.engine(f"{database.url}?options=-c%20statement_timeout%3D300", "handlers")
+    engine = connections.engine(f"{database.url}?options=-c%20statement_timeout%3D300", "handlers")
     batch = three("credited")
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
         assert Processor(wallet(), engine, patience_seconds=5).process(batch) == [APPLIED, HELD, APPLIED]
     assert errors(caplog) == []
     engine.dispose()
@@ -124,7 +123,7 @@ def test_hundreds_of_rows_of_a_frozen_process_are_not_waited_for_one_by_one(
     batch = deliveries(*(entry() for _ in range(100)))
     processor = Processor(wallet(), engine, patience_seconds=0.5)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(delivery.fields[b"id"].decode()) for delivery in batch[:99]])
+        ledger.processed.claim(connection, [uuid.UUID(delivery.fields[b"id"].decode()) for delivery in batch[:99]])
         began = time.monotonic()
         assert processor.process(batch) == [HELD] * 99 + [APPLIED]
         assert time.monotonic() - began < 15  # and not 50
@@ -141,7 +140,7 @@ def test_lock_timeout_halves_while_a_row_stays_locked(
 
     processor = Processor(wallet(), engine, patience_seconds=0.2)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         monkeypatch.setattr(Ledger, "claim_one", claimed)
         for _ in range(3):
             assert processor.process(batch) == [HELD]
@@ -159,7 +158,7 @@ def test_an_early_version_that_a_frozen_process_holds_stops_no_version_before_it
     database.let_go()
     leased, _ = processor.due(60, 1)
     with frozen(database.url) as (ledger, connection):
-        ledger.take(connection, leased)
+        ledger.retries.lock(connection, leased)
         assert processor.process(deliveries(first, first=9)) == [APPLIED]
     assert processor.process(leased) == [APPLIED]
     assert processor.process(processor.due(60, 10)[0]) == [APPLIED]
@@ -172,7 +171,7 @@ def test_release_does_not_wait_for_locked_rows(database: Database, engine: sqlal
     database.let_go()
     leased, _ = processor.due(60, 10)
     with frozen(database.url) as (ledger, connection):
-        ledger.take(connection, leased[:1])
+        ledger.retries.lock(connection, leased[:1])
         processor.release(leased)
     assert [row.id for row in processor.due(60, 10)[0]] == [leased[1].id]
 
@@ -190,16 +189,16 @@ def test_version_purged_before_locking_is_recreated(database: Database) -> None:
             return super().execute(*arguments, **options)
 
     with frozen(database.url) as (ledger, connection):
-        ledger.lock_versions(connection, [entity])
+        ledger.versions.lock(connection, [entity])
     with Forgetting.connect(database.url) as forgetting:
-        assert ledger.lock_versions(forgetting, [entity]) == {entity: None}
+        assert ledger.versions.lock(forgetting, [entity]) == {entity: None}
 
 
 def test_a_healthy_process_is_waited_for(database: Database, engine: sqlalchemy.Engine) -> None:
     batch = deliveries(entry(), entry())
     processor = Processor(wallet(), engine, patience_seconds=9)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         pid = connection.info.backend_pid
         wait = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
 
@@ -221,7 +220,7 @@ def test_handlers_wait_for_locks_as_long_as_they_want(theirs: str, order: Order,
     def handler(event: Envelope, session: Any) -> None:
         seen.append(session.execute(text("SHOW lock_timeout")).scalar())
 
-    engine = schemas.engine(f"{database.url}?options=-c%20lock_timeout%3D{theirs}", "handlers")
+    engine = connections.engine(f"{database.url}?options=-c%20lock_timeout%3D{theirs}", "handlers")
     batch = deliveries(entry("bad", version=1), entry("bad", version=2), entry(data=b"{"))
     processor = Processor(bad(handler, order=order), engine)
     assert processor.process(batch) == [APPLIED, APPLIED, DEAD]
@@ -237,9 +236,9 @@ def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> No
         with psycopg.connect(database.url, options=f"-c geqo_threshold=2 -c geqo_seed={seed / 10}") as connection:
             connection.execute("SET lock_timeout = '7s'")
             for fresh in (1, 0):
-                assert len(ledger.claim(connection, ids)) == fresh
+                assert len(ledger.processed.claim(connection, ids)) == fresh
                 assert connection.execute("SHOW lock_timeout").fetchone() == ("7s",), (seed, fresh)
-                assert len(ledger.lock_versions(connection, entities)) == 1
+                assert len(ledger.versions.lock(connection, entities)) == 1
                 assert connection.execute("SHOW lock_timeout").fetchone() == ("7s",), (seed, fresh)
             connection.rollback()
 
@@ -378,7 +377,7 @@ def test_waiting_for_a_handler_or_a_frozen_process_makes_no_suspects(
     transport.add(TOPIC, held)
     worker = start(wallet(), transport, claim_seconds=0.05)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(held[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(held[b"id"].decode())])
         rounds = [worker.run_once() for _ in range(30)]
     assert sum(counts[HELD] for counts in rounds) > 5
     counts = [state.count for state in transport._group("ledger", TOPIC).pending.values()]
@@ -392,7 +391,7 @@ def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: C
     transport.add(TOPIC, held)
     worker = start(wallet(), transport)
     with frozen(database.url) as (ledger, connection):
-        ledger.claim(connection, [uuid.UUID(held[b"id"].decode())])
+        ledger.processed.claim(connection, [uuid.UUID(held[b"id"].decode())])
         assert worker.run_once() == {HELD: 1}
         assert [worker.run_once() for _ in range(20)] == [{}] * 20
         transport.add(TOPIC, entry())
@@ -407,7 +406,7 @@ def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Call
     assert worker.run_once() == {PARKED: 1}
     consumer.on("renamed at last", order=Order.LATEST)(rename)
     with frozen(database.url) as (ledger, connection):
-        ledger.lock_versions(connection, [Entity(TOPIC, "renamed at last", "A")])
+        ledger.versions.lock(connection, [Entity(TOPIC, "renamed at last", "A")])
         database.let_go()
         eventually(lambda: worker.run_once() == {HELD: 1})
         assert [worker.run_once() for _ in range(10)] == [{}] * 10

@@ -39,12 +39,11 @@ from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import Claimed, Measurement
-from outbox.transport import StreamTransport
-from outbox.transport.base import stream_of
+from outbox.transport import StreamTransport, stream_of
 from tests.support import forkserver
 from tests.support.catalog import existing_partitions
 from tests.support.paths import ROOT
-from tests.support.probing import asked, free_port
+from tests.support.probing import free_port, http_request
 from tests.support.stream_harness import StreamHarness, event
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, credit, entry, wallet
@@ -408,7 +407,7 @@ def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: StreamHa
     site.add(held, entry())
     keeps = site.worker(wallet(), process_name="keeps")
     with psycopg.connect(site.addresses["database_url"]) as frozen:
-        Ledger("ledger").claim(frozen, [uuid.UUID(held[b"id"].decode())])
+        Ledger("ledger").processed.claim(frozen, [uuid.UUID(held[b"id"].decode())])
         assert keeps.run_once() == {HELD: 1, APPLIED: 1}
         keeps.close()
         assert names(site) == {"keeps"}
@@ -552,7 +551,7 @@ def _says(
         shown = Path(f"/proc/{process.pid}/cmdline").read_text() if process.poll() is None else ""
         if stop:
             for path in ("/livez", "/readyz", "/metrics"):
-                status, answer = eventually(partial(asked, port, path, 10), ignoring=(OSError,))
+                status, answer = eventually(partial(http_request, port, path, 10), ignoring=(OSError,))
                 assert status in (200, 503)
                 shown += answer.decode()
             process.send_signal(signal.SIGTERM)

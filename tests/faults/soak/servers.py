@@ -15,7 +15,7 @@ import redis
 from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
-from outbox.transport.base import streams_of
+from outbox.transport import streams_of
 from tests.support.cluster import Cluster
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC

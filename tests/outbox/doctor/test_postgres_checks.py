@@ -17,7 +17,7 @@ from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.extension import consumer_extension
 from outbox.operations import status
 from outbox.postgres import schema
-from outbox.postgres.roles import PUBLISHING, UPKEEP
+from outbox.postgres.roles import MAINTENANCE, PUBLISHING
 from outbox.store import BEGINNING, DatabaseFacts, Store, Window, database_facts
 from outbox.transport import ServerFacts
 from tests.support.outbox_findings import finding_for, redis_facts, single, with_code
@@ -93,7 +93,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         relay = harness.relay(database_url=url)
         assert relay.run_once().published == 1, "these privileges suffice for publishing"
         relay.close()
-        for table, rights in UPKEEP.items():
+        for table, rights in MAINTENANCE.items():
             harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
         with harness.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")

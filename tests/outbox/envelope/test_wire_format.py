@@ -23,8 +23,7 @@ from outbox.envelope import (
     wire,
 )
 from outbox.errors import InvalidEvent, UndecodableEntry
-from outbox.transport import Delivery
-from outbox.transport.base import decode_ahead
+from outbox.transport import Delivery, decode_ahead
 from tests.support.envelopes import as_row, entry, event, received
 
 

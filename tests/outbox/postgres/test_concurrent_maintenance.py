@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from consumer.ledger import Ledger
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.relay.retention import drop_old
 from outbox.retry import Stop
 from outbox.store import Store
@@ -93,16 +93,16 @@ _DEADLOCKS = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_dat
 def _clean(bench: RelayHarness, stop: Stop) -> None:
     """Run relay and consumer maintenance continuously on a separate connection."""
     store, ledger = Store(), Ledger("ledger")
-    with schemas.connect(bench.database_url, "cleaner", autocommit=True) as connection:
+    with connections.connect(bench.database_url, "cleaner", autocommit=True) as connection:
         while not stop.is_set():
             store.partitions.create(connection, 1000, 3)
-            if newest := store.newest(connection):
+            if newest := store.batches.newest(connection):
                 drop_old(store, connection, newest.rest, newest.seq, 0)
             ledger.partitions.create(connection, 7, 4)
-            ledger.remember(connection, 86_400, {"b": (int(time.time()), 0), "a": (None, 0)})
-            before = ledger.needed_since(connection, 0)
-            ledger.drop_partition(connection, before)
-            ledger.delete_old(connection, before, 1000)
+            ledger.retention.register(connection, 86_400, {"b": (int(time.time()), 0), "a": (None, 0)})
+            before = ledger.retention.needed_since(connection, 0)
+            ledger.partitions.drop_expired(connection, before)
+            ledger.cleanup.delete_expired(connection, before, 1000)
             time.sleep(0.01)
 
 

@@ -244,8 +244,8 @@ def test_ledger_tolerates_unmanaged_partitions(bench: RelayHarness, caplog: pyte
     names_now = names(bench, "processed_messages")
     assert f"processed_messages_{end}_{end + DAY}" in names_now, "up to the one that is in the way"
     assert f"processed_messages_{end + 2 * DAY + 1}_{end + 9 * DAY + 1}" in names_now
-    later = Store().now(bench.db) + timedelta(days=10_000)
-    while name := Ledger("ledger").drop_partition(bench.db, later):
+    later = Store().events.now(bench.db) + timedelta(days=10_000)
+    while name := Ledger("ledger").partitions.drop_expired(bench.db, later):
         assert name in names_now
     assert names(bench, "processed_messages") == ["processed_messages_default", "processed_mine"]
     assert bench.one("SELECT to_regclass(%s) IS NOT NULL", f"public.{newest}"), "what is detached is left alone"

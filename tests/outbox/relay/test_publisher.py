@@ -21,8 +21,7 @@ from outbox.postgres import schema as schemas
 from outbox.relay import Counts
 from outbox.store import Store
 from outbox.telemetry import Measurement, Published
-from outbox.transport import Marker, Part, StreamTransport
-from outbox.transport.base import stream_of
+from outbox.transport import Marker, Part, StreamTransport, stream_of
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, version_order
 from tests.support.waiting import eventually
 

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from outbox import record
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.relay.retention import Dropped, drop_old
 from outbox.store import BEGINNING, Batch, Store, Window
 from outbox.transport import ListTransport
@@ -221,7 +221,7 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
 
     def drop() -> None:
         try:
-            with schemas.connect(harness.database_url, "test", autocommit=True) as connection:
+            with connections.connect(harness.database_url, "test", autocommit=True) as connection:
                 while len(names) < 3 and not stop.is_set():
                     names.extend(drop_old(Store(), connection, Window(snap, snap, 0, False), 10**9, OLD).partitions)
         except BaseException as error:
@@ -269,7 +269,7 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
 
         def clean() -> None:
             try:
-                with schemas.connect(database_url, "test", autocommit=True) as connection:
+                with connections.connect(database_url, "test", autocommit=True) as connection:
                     while not stop.is_set():
                         dropped.append(drop_old(Store(), connection, settled, 1, OLD))
             except BaseException as error:

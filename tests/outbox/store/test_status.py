@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from outbox import Event, record
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.store import Store
 from tests.support.relay_harness import TOPIC, RelayHarness
 
@@ -15,7 +15,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 @pytest.mark.parametrize("name", ["public", "TenantA", "té", "s" * 63])
 def test_relays_are_counted_by_their_schema(database_url: str, name: str) -> None:
     store, other = Store(name), Store("another")
-    with schemas.connect(database_url, store.application) as connection:
+    with connections.connect(database_url, store.application) as connection:
         assert store.status.relay_count(connection) == 1
         assert other.status.relay_count(connection) == 0
 
@@ -23,8 +23,8 @@ def test_relays_are_counted_by_their_schema(database_url: str, name: str) -> Non
 def test_relays_of_another_database_are_not_counted(database_url: str, empty_database_url: str) -> None:
     store = Store()
     with (
-        schemas.connect(database_url, store.application) as connection,
-        schemas.connect(empty_database_url, store.application),
+        connections.connect(database_url, store.application) as connection,
+        connections.connect(empty_database_url, store.application),
     ):
         assert store.status.relay_count(connection) == 1
 

@@ -17,7 +17,7 @@ from redis.crc import key_slot
 
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.claims import Recovery
+from consumer.worker.claims import PendingScanner
 from outbox import Job, doctor
 from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
@@ -268,7 +268,7 @@ def test_node_failure_is_reported_per_stream(stack: ExitStack, bare: Cluster) ->
     while sum(there.inspect(stream).groups[0].pending for stream in STREAMS) < LANES:
         there.read("wallet", "one", STREAMS, 10, 0)
     bare.nodes[0].kill()
-    found, _, _ = Recovery(there, "wallet", "two", 0).claim(STREAMS, 10)
+    found, _, _ = PendingScanner(there, "wallet", "two", 0).claim(STREAMS, 10)
     assert {delivery.stream for delivery in found} == {*by_node[1], *by_node[2]}
     answers = there.markers(STREAMS)
     assert {stream for stream, answer in answers.items() if answer == marker(1)} == {*by_node[1], *by_node[2]}

@@ -19,7 +19,7 @@ from outbox import doctor
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.envelope import Run, uuid7, wire
 from outbox.errors import TransportUnavailable
-from outbox.postgres import schema as schemas
+from outbox.postgres import connections
 from outbox.transport import Marker, Part, Router, Settled, StreamTransport
 from outbox.transport.redis.acl import users
 from tests.support.cluster import Cluster
@@ -53,7 +53,7 @@ def test_unresponsive_host_leaves_time_for_other_hosts(database_url: str) -> Non
             host="127.0.0.1" + f",{parts['host']}" * 4,
             port=f"{deaf.getsockname()[1]}" + f",{parts['port']}" * 4,
         )
-        with schemas.connect(several, "test") as connection:
+        with connections.connect(several, "test") as connection:
             assert connection.info.port == int(str(parts["port"]))
     assert 1 < time.monotonic() - begun < 8
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from outbox import Event, SchemaError, Writer, record
-from outbox.postgres import schema
+from outbox.postgres import connections, schema
 from outbox.store import Store
 from outbox.tables import metadata, outbox_table
 from tests.support.drivers import ASYNC, SYNC, dialect, opened, opened_async
@@ -62,9 +62,9 @@ def test_alembic_autogenerate_ignores_managed_tables(database_url: str) -> None:
     from alembic.autogenerate import compare_metadata
     from alembic.migration import MigrationContext
 
-    with schema.connect(database_url, "test", autocommit=True) as connection:
+    with connections.connect(database_url, "test", autocommit=True) as connection:
         assert Store().partitions.create(connection, 1000, 2) == 3
-    engine = schema.engine(database_url, "test", poolclass=NullPool)
+    engine = connections.engine(database_url, "test", poolclass=NullPool)
     wanted = sa.MetaData()
     sa.Table("outbox_of_mine", wanted, sa.Column("id", sa.Integer, primary_key=True))
     with engine.connect() as connection:
@@ -90,7 +90,7 @@ def test_metadata_matches_the_migrations(empty_database_url: str, name: str) -> 
         "include_schemas": True, "include_object": include, "compare_type": True, "compare_server_default": True,
         "include_name": lambda found, kind, _parents: kind != "schema" or found == name,
     }  # fmt: skip
-    engine = schema.engine(empty_database_url, "test", poolclass=NullPool)
+    engine = connections.engine(empty_database_url, "test", poolclass=NullPool)
     with engine.connect() as connection:
         # So that even the default schema is compared by its name.
         connection.execute(sa.text("SET search_path = ''"))

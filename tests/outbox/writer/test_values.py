@@ -13,7 +13,7 @@ import pytest
 
 from outbox import Envelope, Event, record
 from outbox.envelope import MAX_VERSION, decode, wire
-from outbox.postgres.schema import connect
+from outbox.postgres.connections import connect
 from outbox.store import BEGINNING, TOPIC, Store, Window
 from outbox.transport import Marker, MemoryTransport, Part
 from tests.support.time_zones import process_time_zone as process_time_zone
@@ -27,8 +27,8 @@ def delivered(url: str, events: list[Event], time_zone: str = "UTC") -> list[Env
         record(connection, *events)
     store = Store()
     with connect(url, "test", autocommit=True, options=f"-c TimeZone={time_zone}") as connection:
-        window = store.advance(connection, Window(BEGINNING, BEGINNING, 0, open=False))
-        rows, done = store.page(connection, window, 1000, 1 << 30)
+        window = store.windows.advance(connection, Window(BEGINNING, BEGINNING, 0, open=False))
+        rows, done = store.windows.page(connection, window, 1000, 1 << 30)
     assert done
     transport = MemoryTransport()
     for n, row in enumerate(rows):

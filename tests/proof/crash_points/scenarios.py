@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
-from consumer.worker.shared_state import wills
+from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
 from tests.proof.crash_points.world import QUEUE, TOPIC, World, clerk, credit, limit
@@ -197,7 +197,7 @@ def _ended_by_event(world: World) -> None:
 
 
 def _inherit(world: World) -> None:
-    world.worker(wills=wills([world.note])).run()
+    world.worker(wills=crash_records([world.note])).run()
 
 
 def _jobs(world: World) -> None:

@@ -19,7 +19,7 @@ from consumer import Consumer, Envelope, Order, Retry
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import CrashRecord, WorkerState, notes
+from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states
 from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
@@ -96,7 +96,7 @@ class World:
         self._ports = {"PostgreSQL": port_of(server.url), "Redis": port_of(redis_url)}
         self.wires, self._wired = Wires(self._ports, self._crash), False
         self.redis: Any = redis.Redis.from_url(redis_url)
-        (self.note,) = notes(1)
+        (self.note,) = allocate_states(1)
         self._admin = psycopg.connect(server.url, autocommit=True)
         self._saved: dict[str, dict[bytes, bytes]] = {}
         self._made: set[str] = set()

@@ -53,7 +53,7 @@ class ConsumerMachine(Mixed):
             connection.execute(
                 "CREATE TABLE effects (id serial PRIMARY KEY, type text, key text, version bigint, record int)"
             )
-            Ledger(GROUP).make_partitions(connection, 7, 4)
+            Ledger(GROUP).partitions.create(connection, 7, 4)
 
     def __init__(self) -> None:
         super().__init__()

@@ -19,7 +19,7 @@ from outbox.postgres import partitions
 from outbox.relay import streams
 from outbox.settings import RelaySettings
 from outbox.store import Store
-from outbox.transport.base import stream_of, streams_of, topic_of
+from outbox.transport import stream_of, streams_of, topic_of
 from tests.proof.models.place import Clock, Place
 from tests.proof.models.promises import Event, Outbox
 from tests.proof.models.running import Mixed, one_of
@@ -54,7 +54,7 @@ class RelayMachine(Mixed):
                 "SELECT * FROM unnest(%s::text[]) AS s, unnest(%s::text[]) AS g",
                 (STREAMS, list(GROUPS)),
             )
-            Store().make_partitions(connection, PARTITION_ROWS, 3)
+            Store().partitions.create(connection, PARTITION_ROWS, 3)
 
     def __init__(self) -> None:
         super().__init__()
@@ -301,8 +301,8 @@ class RelayMachine(Mixed):
         store = Store()
         for stream in STREAMS:
             topic = topic_of(stream)
-            for batch, _ in store.batches_after(self.db, stream, after.get(stream, 0), 1000):
-                events = [row[ROW.index("event_id")] for row in store.read_again(self.db, batch, topic)]
+            for batch, _ in store.batches.of_stream(self.db, stream, after.get(stream, 0), 1000):
+                events = [row[ROW.index("event_id")] for row in store.windows.read_batch(self.db, batch, topic)]
                 before = self.sealed.setdefault((batch.token, topic), events)
                 self.model.check_batch(before, events, self.done())
                 self.newest[stream] = batch.seq

@@ -164,7 +164,7 @@ class SteppedRelay(Stepped):
         return self._relay.run_once()
 
     def _failed(self, error: BaseException) -> None:
-        if not relays._worth_retrying(error):
+        if not relays.is_retryable(error):
             raise error
         self._relay._failed(error)
 
