@@ -1,8 +1,26 @@
 """Idempotent consumer: every event takes effect exactly once in your database."""
 
-from consumer.handlers import Consumer, Execute, Order, Retry
-from consumer.idempotency import first_time, first_time_async
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from outbox.envelope import Envelope
 from outbox.errors import Reject
 
 __all__ = ["Consumer", "Envelope", "Execute", "Order", "Reject", "Retry", "first_time", "first_time_async"]
+
+if TYPE_CHECKING:
+    from consumer.handlers import Consumer, Execute, Order, Retry
+    from consumer.idempotency import first_time, first_time_async
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that a relay can load `consumer.extension` without SQLAlchemy."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from consumer import handlers, idempotency
+
+        return getattr(idempotency if name.startswith("first_time") else handlers, name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
+import logging
 import threading
 import uuid
 from collections.abc import Callable, Iterable
@@ -19,6 +20,7 @@ from psycopg import Connection
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
 
+_log = logging.getLogger("outbox")
 _loading = threading.Lock()
 
 
@@ -90,22 +92,40 @@ class ConsumerExtension(Protocol):
         """
 
 
-def consumer_extension() -> ConsumerExtension:
-    """Return the extension, importing it on first use. Only one thread imports it.
+class _MissingExtension:
+    """Reports the consumer tables as unreadable. Publishing must not depend on the consumer package."""
 
-    Raises:
-        SettingsError: The entry point is not installed.
-    """
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
+
+    def _unreadable(self, *arguments: Any, **options: Any) -> None:
+        return None
+
+    ledger_rows = dead_letters = waiting_events = _unreadable
+    count_dead_letters = count_waiting_events = subscriptions = _unreadable
+
+    def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
+        return {}
+
+    def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
+        raise SettingsError(f"cannot start the dashboard: {self._reason}")
+
+
+def consumer_extension() -> ConsumerExtension:
+    """Return the extension, which one thread imports on first use. If that fails, log a warning and use a stand-in."""
     with _loading:
         return _load()
 
 
 @functools.cache
 def _load() -> ConsumerExtension:
+    reason = "the entry point group outbox.extensions is empty; reinstall with pip install /path/to/outbox-consumer"
     for entry_point in importlib.metadata.entry_points(group="outbox.extensions", name="consumer"):
-        extension: ConsumerExtension = entry_point.load()
-        return extension
-    raise SettingsError(
-        "the entry point 'consumer' in the group 'outbox.extensions' is missing; "
-        "reinstall the package: pip install /path/to/outbox-consumer"
-    )
+        try:
+            extension: ConsumerExtension = entry_point.load()
+        except ImportError as error:
+            reason = f"{error}; check that no other module named consumer is on the Python path"
+        else:
+            return extension
+    _log.warning("dead letters and retries are not reported: %s", reason, extra={"action": "extension_missing"})
+    return _MissingExtension(reason)

@@ -9,7 +9,7 @@ from tests.support.paths import ROOT
 
 def test_outbox_command_does_not_import_sqlalchemy() -> None:
     """The relay does not need SQLAlchemy, which would take a third of its startup time."""
-    program = "import sys, outbox.cli; sys.exit('sqlalchemy' in sys.modules or not outbox.record)"
+    program = "import sys, outbox.cli, consumer.extension; sys.exit('sqlalchemy' in sys.modules or not outbox.record)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT).returncode == 0
 
 

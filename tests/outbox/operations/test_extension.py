@@ -10,6 +10,8 @@ import pytest
 
 from outbox import extension
 from outbox.errors import SettingsError
+from outbox.operations import status
+from outbox.settings import DashboardSettings
 
 
 @pytest.fixture(autouse=True)
@@ -22,10 +24,14 @@ def test_installed_extension_implements_the_protocol() -> None:
     assert required <= set(dir(extension.consumer_extension()))
 
 
-def test_missing_entry_point_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: [])
-    with pytest.raises(SettingsError, match=r"outbox\.extensions"):
-        extension.consumer_extension()
+@pytest.mark.parametrize("installed", [[], [importlib.metadata.EntryPoint("consumer", "shadowed.extension", "")]])
+def test_status_works_without_the_extension(monkeypatch, caplog, database_url, redis_url, prefix, installed) -> None:
+    settings = DashboardSettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix)
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: installed)
+    assert not status(settings).streams
+    assert [record.action for record in caplog.records] == ["extension_missing"]
+    with pytest.raises(SettingsError, match="shadowed" if installed else "reinstall"):
+        extension.consumer_extension().load_dashboard()
 
 
 def test_concurrent_callers_import_it_once(monkeypatch: pytest.MonkeyPatch) -> None:
