@@ -77,7 +77,7 @@ _TRANSIENT: Final = frozenset({"redis-memory", "redis-aof", "redis-snapshot", "s
 _UNSAFE_WARNINGS: Final = frozenset({"database-synchronous-commit", "redis-cluster", "redis-info"})
 
 
-def is_unsafe(finding: Finding) -> bool:
+def dangerous(finding: Finding) -> bool:
     """Return whether the finding is a persistent risk of loss or stalling. Startup checks report these."""
     if finding.level == "error":
         return finding.code not in _OUTAGES | _TRANSIENT

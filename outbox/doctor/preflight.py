@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 
-from outbox.doctor import Finding, is_outage, is_unsafe
+from outbox.doctor import Finding, dangerous, is_outage
 from outbox.errors import NotStarted
 from outbox.retry import Stop
 
@@ -78,7 +78,7 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
     while not stopping.is_set():
         findings = check()
         for finding in findings:
-            if is_unsafe(finding) and finding.code not in unsafe:
+            if dangerous(finding) and finding.code not in unsafe:
                 unsafe[finding.code] = finding
                 if not strict:
                     _log.warning(

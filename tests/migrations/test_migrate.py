@@ -236,21 +236,19 @@ def test_newer_compatible_schema_is_accepted_unchanged(database_url: str) -> Non
 
 
 class Producer(threading.Thread):
-    """Records one event per transaction and tracks the maximum latency."""
+    """Records one event per transaction and fails if a lock blocks it."""
 
     def __init__(self, url: str) -> None:
         super().__init__(daemon=True)
-        self.url, self.enough, self.longest_seconds, self.recorded = url, threading.Event(), 0.0, 0
+        self.url, self.enough, self.recorded = url, threading.Event(), 0
         self.error: Exception | None = None
 
     def run(self) -> None:
         try:
-            with psycopg.connect(self.url) as connection:
+            with psycopg.connect(self.url, options="-c lock_timeout=1s") as connection:
                 while not self.enough.is_set():
-                    begun = time.monotonic()
                     record(connection, Event(topic="a", type="b", payload=1))
                     connection.commit()
-                    self.longest_seconds = max(self.longest_seconds, time.monotonic() - begun)
                     self.recorded += 1
         except Exception as error:
             self.error = error
@@ -282,7 +280,6 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
             schema.upgrade(database_url, branch)
             schema.upgrade(database_url, branch, schema="another")
         eventually(lambda: Store().partitions.create(connection, 100_000, 3) == 0)
-    assert producer.longest_seconds < 1
     assert producer.recorded > 10
 
 
@@ -296,7 +293,6 @@ def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_
         insert(connection, 200_000)
     with producing(empty_database_url) as producer:
         assert schema.upgrade(empty_database_url, "outbox") == schema.head("outbox") != "outbox_0001"
-    assert producer.longest_seconds < 1
     with psycopg.connect(empty_database_url) as connection:
         schema.check_revision(connection, "outbox", "public")
         assert connection.execute("SELECT count(*) FROM outbox").fetchone() == (200_000 + producer.recorded,)
@@ -334,7 +330,7 @@ def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(e
         alembic.command.upgrade(config, "outbox_0001")
     with psycopg.connect(empty_database_url) as long, ThreadPoolExecutor() as pool:
         record(long, Event(topic="a", type="b", payload=1))
-        with producing(empty_database_url) as producer:
+        with producing(empty_database_url):
             with pytest.raises(SchemaError, match=r"outbox migrate"):
                 schema.upgrade(empty_database_url, "outbox", wait_seconds=1.5)
             migration = pool.submit(schema.upgrade, empty_database_url, "outbox")
@@ -342,7 +338,6 @@ def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(e
             assert not migration.done()
             long.commit()
             assert migration.result(20) == schema.head("outbox")
-    assert producer.longest_seconds < 1
 
 
 def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_database_url: str) -> None:

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from outbox.errors import SettingsError, TransportUnavailable
-from outbox.relay import is_retryable as worth_the_relays_retry
+from outbox.relay.loop import is_retryable
 from outbox.retry import Stop, retry_until_done
 
 
@@ -48,7 +48,7 @@ def pauses(tries: int) -> list[float]:
     ],
 )  # fmt: skip
 def test_relay_retries_transient_errors(error: Exception, again: bool) -> None:
-    assert worth_the_relays_retry(error) is again
+    assert is_retryable(error) is again
 
 
 def test_o_51_backoff_grows_to_the_maximum_with_jitter() -> None:

@@ -1,10 +1,8 @@
-"""Waiting for a condition with a deadline, never for a time; and for the end of a process."""
+"""Wait for a condition with a deadline instead of sleeping."""
 
 from __future__ import annotations
 
 import os
-import signal
-import subprocess
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -13,13 +11,6 @@ import psycopg
 
 _T = TypeVar("_T")
 _POLL_SECONDS = 0.02
-#: Until when what has not happened may still happen, on however busy a machine.
-_EVER_SECONDS = 60
-
-
-class TooLate(AssertionError):
-    """Something took longer than it may. Where tests share the processors that may be their doing: `.ci/run` has such a test tried again
-    with nothing beside it. What is wrong, or has not happened within a minute, is no such thing."""
 
 
 def eventually(
@@ -32,14 +23,14 @@ def eventually(
     """Call `condition` until its value is true, and return that value.
 
     Args:
-        ignoring: errors that count as "not yet", as of a server that is being restarted.
+        ignoring: errors that count as "not yet", such as those of a restarting server.
 
     Raises:
-        AssertionError: it was not true in time; shows the last value, or the last error. `TooLate`, if that is less than a minute.
+        AssertionError: it was not true in time; shows the last value, or the last error.
     """
     deadline = time.monotonic() + timeout_seconds
     while True:
-        expired = time.monotonic() > deadline  # looked at first, so that the condition has the last word
+        expired = time.monotonic() > deadline  # read first, so the condition is checked once after the deadline
         error: Exception | None = None
         try:
             if value := condition():
@@ -50,49 +41,19 @@ def eventually(
             last = repr(caught)
         if expired:
             name = message or getattr(condition, "__name__", "the condition")
-            kind = TooLate if timeout_seconds < _EVER_SECONDS else AssertionError
-            raise kind(f"not within {timeout_seconds} s: {name}; last seen: {last}") from error
+            raise AssertionError(f"not within {timeout_seconds} s: {name}; last seen: {last}") from error
         time.sleep(_POLL_SECONDS)
 
 
-def stops_within(limit_seconds: float, started: Callable[[], subprocess.Popen[bytes]], tries: int = 3) -> None:
-    """See that a process ends well, and `in_time`, after SIGTERM."""
-
-    def stopping() -> float:
-        process, begun = started(), time.monotonic()
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(60) == 0
-        return time.monotonic() - begun
-
-    in_time(limit_seconds, stopping, tries=tries)
-
-
-def in_time(limit_seconds: float, turn: Callable[[], float], what: str = "it", *, tries: int = 3) -> None:
-    """See that `turn`, which says how many seconds something took, stays within the limit at one of the tries.
-
-    The machine may be busy with something else just then: what cannot be done in time is not done at any of them.
-
-    Raises:
-        TooLate: at none.
-    """
-    took = list[float]()
-    while not took or min(took) >= limit_seconds:
-        if len(took) == tries:
-            raise TooLate(
-                f"{what} was to take less than {limit_seconds} s, and took {', '.join(f'{each:.2f}' for each in took)}"
-            )
-        took.append(turn())
-
-
 def flush_statistics(connection: psycopg.Connection[Any]) -> None:
-    """Return when PostgreSQL's statistics have what the connection did. Before version 15 nobody can ask for it: it takes a while."""
+    """Wait until the statistics views include this connection's work. PostgreSQL 14 cannot force a flush."""
     if connection.info.server_version >= 150_000:
         connection.execute("SELECT pg_stat_force_next_flush()")
         return
-    for _ in ("it is sent", "it is written down"):
+    for _ in ("sent", "written"):
         connection.execute("SELECT pg_sleep(0.6)")
 
 
 def fault_seconds(seconds: float, case_seconds: float) -> float:
-    """How long an outage or a load lasts: shortened, or as the acceptance case says where TEST_CASE_TIMES=1 is set."""
+    """Return the duration of an outage or load: short, or that of the acceptance case if TEST_CASE_TIMES=1."""
     return case_seconds if os.environ.get("TEST_CASE_TIMES") == "1" else seconds

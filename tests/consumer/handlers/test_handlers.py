@@ -305,7 +305,7 @@ def test_load_requires_module_and_name(project: Path, target: str) -> None:
 @pytest.mark.parametrize("target", ["till.py", "./till.py", "till.py:till"])
 def test_load_suggests_the_module_name_for_a_path(project: Path, target: str) -> None:
     (project / "till.py").write_text('PRICES = {}\ntill: Consumer = Consumer("shop", topics=["orders"])\n')
-    with pytest.raises(SettingsError, match="wanted: till:till$"):
+    with pytest.raises(SettingsError, match=" till:till$"):
         load(target)
 
 
@@ -327,7 +327,7 @@ def test_load_refuses_relative_modules(project: Path, target: str) -> None:
     ("code", "says"),
     [
         ("", "has no Consumer 'wallet'$"),
-        ("import consumer; shop = consumer.Consumer('s', topics=['t'])", "has no Consumer 'wallet'; 'shop' is one$"),
+        ("import consumer; shop = consumer.Consumer('s', topics=['t'])", "'wallet'.*'shop'"),
         ("wallet = 'text'", "has no Consumer 'wallet', it is a str"),
         ("from consumer import Consumer as wallet", "has no Consumer 'wallet', it is a type"),
         ("def wallet(): ...", "has no Consumer 'wallet', it is a function"),

@@ -19,7 +19,8 @@ from sqlalchemy import text
 from consumer import Envelope, Retry
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker, _worth_retrying
+from consumer.worker import Worker
+from consumer.worker.loop import _worth_retrying
 from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import connections

@@ -299,7 +299,7 @@ import logging, os, sys
 from consumer import Consumer
 from consumer.processing import timeouts
 from consumer.processing.processor import Processor
-from outbox.postgres import schema
+from outbox import schema
 from outbox.transport import Delivery
 timeouts._GRACE_SECONDS = 0.2
 logging.basicConfig()

@@ -482,7 +482,7 @@ def test_a_job_that_runs_cannot_be_cancelled_and_is_done_once(
     waited: bool,
 ) -> None:
     """On the first attempt or a retry. Cancellation does not wait for the job to finish."""
-    monkeypatch.setattr("consumer.operations.jobs._PATIENCE_SECONDS", 0.1)
+    monkeypatch.setattr("consumer.operations.jobs._LOCK_TIMEOUT_SECONDS", 0.1)
     consumer, running, end = mailer(), threading.Event(), threading.Event()
     tries: list[int] = []
 

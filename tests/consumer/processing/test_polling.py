@@ -100,7 +100,7 @@ def test_completed_iteration_counts_as_progress(database: Database, start: Calla
     worker = start(wallet(), transport, backoff_max_seconds=0.02)
 
     def status() -> str:
-        return worker.pulses["worker-0"].look("worker-0", 30).status
+        return worker.pulses["worker-0"].check("worker-0", 30).status
 
     assert status() == "waits"
     thread = threading.Thread(target=worker.run, daemon=True)
@@ -129,7 +129,7 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
     seen: list[float] = []
 
     def slow(event: Envelope, session: Any) -> None:
-        loop = worker.pulses["worker-0"].look("worker-0", 30)
+        loop = worker.pulses["worker-0"].check("worker-0", 30)
         assert loop.why == "in the handler of bad for 0 s"
         seen.append(time.monotonic() - loop.seconds)
         raise RuntimeError
@@ -138,7 +138,7 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
     for _ in range(3):
         transport.add(TOPIC, entry("bad"))
     worker = start(bad(slow), transport)
-    worker.pulses["worker-0"].begin()
+    worker.pulses["worker-0"].start()
     assert worker.run_once() == {RETRY: 3}
     assert seen[0] < seen[1] < seen[2]
 

@@ -57,7 +57,7 @@ def test_unsatisfiable_wait_settings_are_errors(
             ({"wait_aof": "local"}, "WAITAOF" if name == "redis7" else "appendonly is off"),
         ):
             found = finding_for(harness, "redis-wait", **options)
-            assert (found.level, message in found.what, doctor.is_unsafe(found)) == ("error", True, True)
+            assert (found.level, message in found.what, doctor.dangerous(found)) == ("error", True, True)
         redis_client(server).config_set("appendonly", "yes")
         assert finding_for(harness, "redis-wait", wait_aof="local").level == ("error" if name == "redis7" else "ok")
         replica = own_valkey(name, settings={"repl-diskless-sync-delay": "0", "replicaof": f"127.0.0.1 {server.port}"})

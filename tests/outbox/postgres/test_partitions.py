@@ -103,7 +103,7 @@ def test_unmanaged_partitions_are_used_without_overlap(bench: RelayHarness, capl
     assert bench.length() == 2500
     (found,) = [f for f in doctor.examine(bench.settings()) if f.code == "foreign-partitions"]
     assert "attic.outbox_0_1000" in found.what
-    assert "5 partitions" in found.what
+    assert "attic.old" in found.what
     assert logged_actions(caplog) == []
     age(bench)
     relay(bench)
@@ -169,17 +169,15 @@ def test_a_server_that_refuses_partitions_stops_nothing(bench: RelayHarness, cap
 def test_attach_timeouts_back_off(bench: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """Simulates a large default partition, whose scan blocks writers."""
     bench.db.execute("""
+        CREATE SEQUENCE public.attempts;
         CREATE FUNCTION public.slowly() RETURNS trigger LANGUAGE plpgsql
-                AS $$ BEGIN PERFORM pg_sleep(5); RETURN NULL; END $$;
+                AS $$ BEGIN PERFORM nextval('public.attempts'), pg_sleep(5); RETURN NULL; END $$;
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
-    store, took = Store(), []
+    store = Store()
     for _ in range(3):
-        begun = time.monotonic()
         assert store.partitions.create(bench.db, 1000, 3) == 0
-        took.append(time.monotonic() - begun)
-    assert took[0] > 0.9
-    assert max(took[1:]) < 0.5, "writers have not waited again"
+    assert bench.db.execute("SELECT currval('public.attempts')").fetchone() == (1,)
     pauses = []
     for _ in range(4):
         store.partitions._partitions._due = 0.0
