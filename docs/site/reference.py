@@ -1,6 +1,6 @@
-"""Writes the generated parts of docs/: ``make reference``. A test sees that they are current.
+"""Regenerate the reference sections of the manual (``make reference``).
 
-A part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``; what is around it is written by hand.
+Only text between ``<!-- generated: NAME -->`` and ``<!-- end -->`` is replaced.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PART = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTAL
 
 
 def settings(kind: type[outbox.settings.Settings]) -> Iterator[str]:
-    """A table for each group of fields: ``# --- its heading``, then fields under their ``#:`` comments."""
+    """Render one table per ``# --- heading`` in the class, describing fields by their ``#:`` comments."""
     source = inspect.getsource(kind)
     comment: list[str] = []
     row: list[str] = []  # fields that share one comment
@@ -66,12 +66,12 @@ def settings(kind: type[outbox.settings.Settings]) -> Iterator[str]:
 
 def _table(kind: type[outbox.settings.Settings], rows: list[tuple[list[str], str]]) -> Iterator[str]:
     for fields, comment in rows:
-        meaning, _, words = re.fullmatch(r"(.*?)(?: ?\b(No d|D)efaults?:? ?(.*)\.)?", comment).groups()  # type: ignore[union-attr]
-        defaults = " and ".join(_default(kind, field, words) for field in fields)
+        meaning, _, default_text = re.fullmatch(r"(.*?)(?: ?\b(No d|D)efaults?:? ?(.*)\.)?", comment).groups()  # type: ignore[union-attr]
+        defaults = " and ".join(_default(kind, field, default_text) for field in fields)
         allowed = {_allowed(kind, field) for field in fields} - {""}
         rule = f" Allowed: {' and '.join(sorted(allowed))}." if allowed else ""
         names = "<br>".join(f"`{variable}`" for field in fields for variable in _variables(kind, field))
-        yield f"| {names} | {defaults} | {_linked(meaning)}{rule} |"
+        yield f"| {names} | {defaults} | {_link_pages(meaning)}{rule} |"
 
 
 def _variables(kind: type[outbox.settings.Settings], field: str) -> list[str]:
@@ -79,37 +79,37 @@ def _variables(kind: type[outbox.settings.Settings], field: str) -> list[str]:
     return [each.variable(field) for each in ((kind, consumer.settings.ConsumerSettings) if both else (kind,))]
 
 
-def _default(kind: type[outbox.settings.Settings], field: str, words: str) -> str:
-    about = kind.model_fields[field]
-    if about.is_required():
-        return "none: it must be set"
-    value = about.get_default(call_default_factory=True)
+def _default(kind: type[outbox.settings.Settings], field: str, default_text: str) -> str:
+    info = kind.model_fields[field]
+    if info.is_required():
+        return "required"
+    value = info.get_default(call_default_factory=True)
     if not value and value != 0:
-        return words
+        return default_text
     if isinstance(value, bool):
         return "yes" if value else "no"
     shown = f"`{value:g}`" if isinstance(value, float) else f"`{value}`"
     if field.endswith("_seconds") and value >= 3600:
-        return f"{shown} ({_many(value, {'day': 86_400, 'hour': 3600})})"
+        return f"{shown} ({_format_duration(value, {'day': 86_400, 'hour': 3600})})"
     return f"{shown} ({value >> 20} MiB)" if field.endswith("_bytes") else shown
 
 
 def _allowed(kind: type[outbox.settings.Settings], field: str) -> str:
-    """The range of a number."""
-    least = most = ""
+    """Describe the allowed range of a numeric field."""
+    minimum = maximum = ""
     for rule in kind.model_fields[field].metadata:
         if isinstance(rule, annotated_types.Ge):
-            least = f"{rule.ge:g}" if isinstance(rule.ge, float) else f"{rule.ge}"
+            minimum = f"{rule.ge:g}" if isinstance(rule.ge, float) else f"{rule.ge}"
         elif isinstance(rule, annotated_types.Gt):
-            least = f"more than {rule.gt:g}"
+            minimum = f"more than {rule.gt:g}"
         elif isinstance(rule, annotated_types.Le):
-            most = f"{rule.le:g}" if isinstance(rule.le, float) else f"{rule.le}"
-    if least and most:
-        return f"{least}, at most {most}" if " " in least else f"{least} to {most}"
-    return f"{least} or more" if least else ""
+            maximum = f"{rule.le:g}" if isinstance(rule.le, float) else f"{rule.le}"
+    if minimum and maximum:
+        return f"{minimum}, at most {maximum}" if " " in minimum else f"{minimum} to {maximum}"
+    return f"{minimum} or more" if minimum else ""
 
 
-def _many(value: float, units: dict[str, int]) -> str:
+def _format_duration(value: float, units: dict[str, int]) -> str:
     unit, size = next((unit, size) for unit, size in units.items() if value % size == 0 or size == 3600)
     return f"{value / size:g} {unit}{'s' * (value != size)}"
 
@@ -118,7 +118,7 @@ def _many(value: float, units: dict[str, int]) -> str:
 
 
 def commands(application: typer.Typer) -> Iterator[str]:
-    """Every command: what it does, its arguments and options."""
+    """Render each command with its arguments and options."""
     outbox.cli.commands.unwrap_help(application)
     yield from _command(typer.main.get_command(application), str(application.info.name))
 
@@ -128,7 +128,7 @@ def _command(command: Any, name: str) -> Iterator[str]:
         shown = [param for param in command.params if not param.hidden]
         arguments = [param for param in shown if param.param_type_name == "argument"]
         usage = " ".join([name, *map(_argument, arguments), *(["[OPTIONS]"] if len(shown) > len(arguments) else [])])
-        yield f"\n### {name}\n\n```text\n{usage}\n```\n\n{_words(command.help)}\n"
+        yield f"\n### {name}\n\n```text\n{usage}\n```\n\n{_markdown(command.help)}\n"
         if shown:
             yield "| argument or option | default | meaning |\n|---|---|---|"
             yield from map(_parameter, shown)
@@ -145,114 +145,127 @@ def _parameter(param: Any) -> str:
     default = param.default
     shown = "" if default is None or default is False or callable(default) else f"`{default}`"
     if param.param_type_name == "argument":
-        return f"| `{_argument(param)}` | {shown} | {_words(param.help)} |"
+        return f"| `{_argument(param)}` | {shown} | {_markdown(param.help)} |"
     value = "" if param.is_flag else " " + (param.metavar or param.name.rpartition("_")[2].upper())
     names = ", ".join(f"`{name}{value}`" for name in (*param.opts, *param.secondary_opts))
-    return f"| {names} | {shown} | {_words(param.help)} |"
+    return f"| {names} | {shown} | {_markdown(param.help)} |"
 
 
 # --- tables, errors, wire, API -------------------------------------------------------------------------------------
 
 
 def tables(module: Any) -> Iterator[str]:
-    """Every table and its columns, from the metadata: ``info={"doc": …}`` and ``doc=…``."""
+    """Render tables and columns from ``info={"doc": …}`` and ``doc=…`` in the metadata."""
     for table in module.metadata().tables.values():
-        yield f"\n### {table.name}\n\n{_words(table.info['doc'])}\n\n| column | type | meaning |\n|---|---|---|"
+        yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}\n\n| column | type | meaning |\n|---|---|---|"
         for column in table.columns:
             key = "primary key" if column.primary_key else "" if column.nullable else "not null"
             kind = str(column.type.compile(dialect=dialect())).lower().replace(" with time zone", "tz")
-            yield f"| `{column.name}` | {kind}{', ' * bool(key)}{key} | {_words(column.doc or '')} |"
+            yield f"| `{column.name}` | {kind}{', ' * bool(key)}{key} | {_markdown(column.doc or '')} |"
 
 
 def errors() -> Iterator[str]:
-    """Every error: what it means, whether trying again helps, what to do."""
+    """Render each error with its meaning, retryability and remedy."""
     for name, kind in vars(outbox.errors).items():
         if not isinstance(kind, type) or kind is outbox.errors.OutboxError:
             continue
         text = inspect.getdoc(kind) or ""
         text, _, attributes = text.partition("\n\nAttributes:\n")
-        meaning, _, to_do = text.partition("\n\nTo do: ")
-        assert to_do, f"{name} does not say what is to be done"
-        again = "yes" if kind.retryable else "no"
+        meaning, _, remedy = text.partition("\n\nTo do: ")
+        assert remedy, f"{name} has no 'To do:' paragraph in its docstring"
+        retryable = "yes" if kind.retryable else "no"
         parent = kind.__bases__[0]
-        of = f" A kind of [{parent.__name__}](#{parent.__name__.lower()})." * (parent is not outbox.errors.OutboxError)
-        yield f"\n## {name}\n\n{_words(meaning)}{of}\n"
-        yield f"* **Can the same succeed later by itself?** {again}\n* **What to do:** {_words(to_do)}"
+        inheritance = f" Subclass of [{parent.__name__}](#{parent.__name__.lower()})." * (
+            parent is not outbox.errors.OutboxError
+        )
+        yield f"\n## {name}\n\n{_markdown(meaning)}{inheritance}\n"
+        yield f"* **Retryable:** {retryable}\n* **Action:** {_markdown(remedy)}"
         for attribute in re.split(r"\n(?=    \w)", attributes) if attributes else []:
-            field, _, what = attribute.strip().partition(": ")
-            yield f"* `{field}`: {_words(what)}"
+            field, _, label = attribute.strip().partition(": ")
+            yield f"* `{field}`: {_markdown(label)}"
 
 
 def wire() -> Iterator[str]:
-    """The fields' table and what is said after it."""
+    """Extract the wire format from the envelope package's docstring."""
     text = inspect.getdoc(outbox.envelope) or ""
     yield text[text.index("| field") : text.index("No I/O here")].rstrip().replace("``", "`")
 
 
-def metrics(of: str) -> Iterator[str]:
-    """Those that a relay, a consumer or both show, or every relay about the state of the servers."""
+def metrics(exporter: str) -> Iterator[str]:
+    """Render the metrics of one exporter: relay, consumer, both or state."""
     yield "| metric | kind | labels | unit | meaning |\n|---|---|---|---|---|"
     for metric in outbox.metrics.METRICS:
-        if metric.exporter == of:
+        if metric.exporter == exporter:
             labels = ", ".join(f"`{label}`" for label in metric.labels)
-            yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.unit} | {_words(metric.help)} |"
+            yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.unit} | {_markdown(metric.help)} |"
 
 
 def api() -> Iterator[str]:
-    """What `outbox` and `consumer` export: a list for a checkout, the whole on the site."""
+    """Render the top-level exports as a table, followed by mkdocstrings directives for the site."""
     for package in (outbox, consumer):
-        yield f"\n## {package.__name__}\n\n{_words(inspect.getdoc(package))}\n\n| name | what it is |\n|---|---|"
+        yield f"\n## {package.__name__}\n\n{_markdown(inspect.getdoc(package))}\n\n| name | description |\n|---|---|"
         for name in package.__all__:
-            first = re.split(r"(?<=\.)\s", _words(inspect.getdoc(getattr(package, name))), maxsplit=1)[0]
+            first = re.split(r"(?<=\.)\s", _markdown(inspect.getdoc(getattr(package, name))), maxsplit=1)[0]
             yield f"| `{name}` | {first} |"
         yield ""
         yield from (f"::: {package.__name__}.{name}" for name in package.__all__)
 
 
-# --- words ---------------------------------------------------------------------------------------------------------
+def public_modules() -> Iterator[str]:
+    """Render the released API, one row per module."""
+    released = (ROOT / "tests/project/released/api.txt").read_text()
+    modules: dict[str, set[str]] = {}
+    for module, name in re.findall(r"^([\w.]+):(\w+)", released, re.MULTILINE):
+        modules.setdefault(module, set()).add(f"`{name}`")
+    yield "| module | names |\n|---|---|"
+    for module, names in sorted(modules.items()):
+        yield f"| `{module}` | {', '.join(sorted(names))} |"
+
+
+# --- results and formatting ----------------------------------------------------------------------------------------
 
 
 def behaviour(part: str) -> Iterator[str]:
-    """What `make behaviour` found: how a row is tried, or what each library did."""
+    """Render the scenarios of `make behaviour`, or each library's results."""
     found = json.loads((ROOT / "benchmarks/behaviour.json").read_text())
     if part == "rows":
         yield from (f"* **{row}.** {how}." for row, how in found["rows"].items())
         return
     libraries = found["libraries"]
-    yield "| | " + " | ".join(f"{name} {about['version']}" for name, about in libraries.items()) + " |"
+    yield "| | " + " | ".join(f"{name} {info['version']}" for name, info in libraries.items()) + " |"
     yield "|---" * (len(libraries) + 1) + "|"
     for row in found["rows"]:
-        cells = [about["cells"][row] for about in libraries.values()]
+        cells = [info["cells"][row] for info in libraries.values()]
         yield f"| {row} | " + " | ".join(f"{'✓' if cell['good'] else '✗'} {cell['text']}" for cell in cells) + " |"
-    yield f"\nTried on {' and '.join(sorted({about['date'] for about in libraries.values()}))}."
+    yield f"\nTested on {' and '.join(sorted({info['date'] for info in libraries.values()}))}."
 
 
 def evidence(proof: str = "") -> Iterator[str]:
-    """What the proofs found when they last ran: the sums of all, or a proof's `rows`."""
+    """Render the latest verification results: a summary, or the rows of one run."""
     if proof:
         rows = EVIDENCE[proof]["rows"] if proof in EVIDENCE else []
         headings = list(dict.fromkeys(name for row in rows for name in row))
         yield f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|" if rows else "Not run yet."
-        yield from (f"| {' | '.join(_figure(row.get(name, '')) for name in headings)} |" for row in rows)
+        yield from (f"| {' | '.join(_format_value(row.get(name, '')) for name in headings)} |" for row in rows)
         return
-    yield "| command | last run | what it found |\n|---|---|---|"
+    yield "| command | last run | results |\n|---|---|---|"
     for name, found in EVIDENCE.items():
-        figures = [f"{what} {_figure(value)}" for what, value in found.items() if what not in ("date", "rows")]
+        figures = [f"{label} {_format_value(value)}" for label, value in found.items() if label not in ("date", "rows")]
         yield f"| `make {name}` | {found['date']} | {', '.join(figures)} |"
 
 
-def _figure(value: Any) -> str:
-    return f"{value:,}" if isinstance(value, int | float) else _words(value)
+def _format_value(value: Any) -> str:
+    return f"{value:,}" if isinstance(value, int | float) else _markdown(value)
 
 
-def _words(text: str | None) -> str:
-    """Paragraphs as in a docstring, on one line each; what Markdown would take for something else is kept as it is."""
+def _markdown(text: str | None) -> str:
+    """Convert a docstring to Markdown with one line per paragraph and escaped pipes."""
     paragraphs = [" ".join(each.split()).replace("``", "`") for each in (text or "").split("\n\n")]
-    return _linked("\n\n".join(paragraphs)).replace("|", "\\|")
+    return _link_pages("\n\n".join(paragraphs)).replace("|", "\\|")
 
 
-def _linked(text: str) -> str:
-    """Names of pages (docs/operations/concurrency.md#some-heading) as links with the page's or the heading's words."""
+def _link_pages(text: str) -> str:
+    """Convert paths such as docs/glossary.md#heading to links titled after the page or heading."""
 
     def link(found: re.Match[str]) -> str:
         page = ROOT / found[1]
@@ -271,9 +284,9 @@ def _linked(text: str) -> str:
     return re.sub(r"\b(docs/[\w/-]+\.md)(#[\w-]+)?", link, text)
 
 
-#: What `make bench-publish` has put there.
+#: Written by `make bench-publish`.
 BENCHMARKS = json.loads((PAGES / "benchmarks.json").read_text())
-#: What `tests/proof/evidence.py` has put there.
+#: Written by `tests/proof/evidence.py`.
 EVIDENCE = json.loads((ROOT / "docs/explanation/evidence.json").read_text())
 PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "settings-both": lambda: settings(outbox.settings.Settings),
@@ -291,6 +304,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "metrics-both": lambda: metrics("both"),
     "metrics-state": lambda: metrics("state"),
     "api": api,
+    "public-modules": public_modules,
     "behaviour-rows": lambda: behaviour("rows"),
     "behaviour-libraries": lambda: behaviour("libraries"),
     "evidence": evidence,
@@ -303,13 +317,13 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
 
 
 def pages() -> list[Path]:
-    """Those that have generated parts."""
+    """Return the pages that can contain generated sections."""
     others = ("README.md", "docs/explanation/evidence.md")
     return [*sorted(PAGES.glob("*.md")), *map(ROOT.joinpath, others)]
 
 
 def refreshed(page: str) -> str:
-    """The page with its generated parts as the code has them now."""
+    """Return the page text with its generated sections updated."""
     return PART.sub(lambda found: found[1] + "\n".join(PARTS[found[2]]()).strip("\n") + "\n\n" + found[3], page)
 
 

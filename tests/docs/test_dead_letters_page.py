@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import re
 
-from consumer.cli.dead_letters import REASONS
+from consumer.cli.options import REASONS
 from consumer.processing.outcomes import CRASH_REASONS
 from tests.support.paths import ROOT
 
 #: Reasons that appear as literals in the source.
-WRITTEN = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
+LITERAL_REASON = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
 COMPOSED = {"no_key", "no_version", *CRASH_REASONS.values()}
 
 
 def test_every_reason_is_explained() -> None:
     sources = "".join(file.read_text() for file in (ROOT / "consumer/processing").glob("*.py"))
-    made = {next(filter(None, found)) for found in WRITTEN.findall(sources)} | COMPOSED
+    reasons = {next(filter(None, found)) for found in LITERAL_REASON.findall(sources)} | COMPOSED
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
     table = page.partition("| Reason | Cause |")[2].partition("\n\n")[0]
     rows = [row.split("|")[1] for row in table.splitlines() if row]
     explained = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
-    assert {"attempts", "payload", "gap", "undecodable"} <= made, "the check sees them"
-    assert sorted(explained) == sorted(made), "each once"
-    assert {*REASONS} == made | {"failed"}, "Tab completes them"
+    assert {"attempts", "payload", "gap", "undecodable"} <= reasons, "the pattern no longer matches the source"
+    assert sorted(explained) == sorted(reasons)
+    assert {*REASONS} == reasons | {"failed"}, "shell completion must offer every reason"

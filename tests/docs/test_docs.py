@@ -1,4 +1,4 @@
-"""README and docs: snippets run, links lead somewhere, every setting is described, no page says what is not so."""
+"""Check the manual's examples, links, commands and generated sections against the code."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ from outbox.cli import app as outbox_app
 from outbox.doctor import examine
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
+from tests.support import forkserver
 from tests.support.snippets import PAGES, ROOT, shown
 from tests.support.waiting import eventually
 
 
-def defined(code: str, name: str, **known: object) -> Any:
-    """What a snippet calls by this name."""
-    exec(compile(code, "snippet", "exec"), known)  # noqa: S102  # our own pages
-    return known[name]
+def defined(code: str, name: str, **namespace: object) -> Any:
+    """Execute a snippet and return the object that it defines as `name`."""
+    exec(compile(code, "snippet", "exec"), namespace)  # noqa: S102  # our own pages
+    return namespace[name]
 
 
 class Base(DeclarativeBase):
@@ -59,16 +60,17 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def test_what_the_readme_shows_runs_as_it_is_pasted(
+@pytest.mark.long
+def test_readme_example_runs_verbatim(
     engine: Engine, database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
     files = re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     for name, code in files:
         (tmp_path / name).write_text(code)
-    address = engine.url.render_as_string(hide_password=False)
+    url = engine.url.render_as_string(hide_password=False)
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     environment = os.environ | {
-        "PATH": path, "DATABASE_URL": address, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix
+        "PATH": path, "DATABASE_URL": url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix
     }  # fmt: skip
     commands = re.sub(r"^\$ ", "", shown("README.md", "run"), flags=re.MULTILINE)
     shell = subprocess.Popen(["bash", "-c", commands], cwd=tmp_path, env=environment, start_new_session=True)
@@ -79,7 +81,7 @@ def test_what_the_readme_shows_runs_as_it_is_pasted(
         shell.wait()
 
 
-def test_the_site_cuts_no_code_off_on_its_first_page() -> None:
+def test_readme_code_fits_the_site_width() -> None:
     blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert [line for block in blocks for line in block.splitlines() if len(line) > 100] == []
 
@@ -89,7 +91,7 @@ def _lines(engine: Engine) -> list[Any]:
         return list(connection.exec_driver_sql("SELECT wallet, amount FROM lines"))
 
 
-def test_events_are_recorded_as_the_page_says(engine: Engine, database_url: str) -> None:
+def test_event_snippets_record_events(engine: Engine, database_url: str) -> None:
     page = "docs/how-to/events.md"
     schema.upgrade(database_url, "outbox", schema="events")
     with Session(engine) as session, session.begin():
@@ -97,46 +99,49 @@ def test_events_are_recorded_as_the_page_says(engine: Engine, database_url: str)
         defined(shown(page, "schema"), "reopen")(session, "w1")
         session.connection().exec_driver_sql(shown(page, "sql"))
     with engine.connect() as connection:
-        look = "SELECT type, key, version, payload::text FROM {}.outbox_events ORDER BY position"
-        assert connection.exec_driver_sql(look.format("public")).fetchall() == [
+        query = "SELECT type, key, version, payload::text FROM {}.outbox_events ORDER BY position"
+        assert connection.exec_driver_sql(query.format("public")).fetchall() == [
             ("wallet.closed", "w1", 1, '{"by":"owner"}'),
             ("wallet.closed", "w1", 3, '{"by": "clerk"}'),
         ]
-        assert connection.exec_driver_sql(look.format("events")).fetchall() == [("wallet.reopened", "w1", None, "{}")]
+        assert connection.exec_driver_sql(query.format("events")).fetchall() == [("wallet.reopened", "w1", None, "{}")]
 
 
-def test_outbox_dev_starts_servers_that_are_as_they_should_be_and_says_where() -> None:
+@pytest.mark.long
+def test_outbox_dev_starts_healthy_servers_at_stable_urls() -> None:
     folder = Path(tempfile.mkdtemp(dir="/tmp"))
-    folder.chmod(0o755)  # root's PostgreSQL runs as another user
+    folder.chmod(0o755)  # under root, PostgreSQL runs as another user
     command = [sys.executable, "-m", "outbox", "dev", "--data", str(folder)]
-    addresses = []
+    urls = []
     for _ in range(2):
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as program:
             assert program.stdout is not None
-            said = dict(program.stdout.readline().strip().removeprefix("export ").split("=", 1) for _ in range(2))
-            addresses.append(said)
+            exported = dict(program.stdout.readline().strip().removeprefix("export ").split("=", 1) for _ in range(2))
+            urls.append(exported)
             try:
-                schema.upgrade(said["DATABASE_URL"], "outbox")
-                findings = examine(RelaySettings(database_url=said["DATABASE_URL"], redis_url=said["REDIS_URL"]))
+                schema.upgrade(exported["DATABASE_URL"], "outbox")
+                findings = examine(
+                    RelaySettings(database_url=exported["DATABASE_URL"], redis_url=exported["REDIS_URL"])
+                )
             finally:
                 program.send_signal(signal.SIGINT)
         assert program.returncode == 0
         assert [found for found in findings if found.level != "ok"] == []
-    assert addresses[0] == addresses[1], "what was pasted is to be good for the next time"
+    assert urls[0] == urls[1], "the URLs must survive a restart"
     shutil.rmtree(folder)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_link_targets_exist(page: Path) -> None:
     for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", page.read_text()):
         if "://" not in target:
-            assert (page.parent / target).exists(), f"{page.name} links to {target}, which is not there"
+            assert (page.parent / target).exists(), f"{page.name} links to {target}, which does not exist"
 
 
-def test_the_reference_is_what_the_code_says() -> None:
+def test_generated_reference_is_current() -> None:
     for page in reference.pages():
         assert reference.refreshed(page.read_text()) == page.read_text(), (
-            f"{page.name} is older than the code: make reference"
+            f"{page.name} is outdated; run: make reference"
         )
 
 
@@ -158,18 +163,18 @@ def test_the_reference_is_what_the_code_says() -> None:
         "consumer jobs cancel",
     ],
 )
-def test_help_is_there(command: str) -> None:
+def test_command_has_help(command: str) -> None:
     package, *rest = command.split()
-    done = CliRunner().invoke({"outbox": outbox_app, "consumer": app}[package], [*rest, "--help"])
-    assert (done.exit_code, "Usage" in done.stdout) == (0, True)
+    result = CliRunner().invoke({"outbox": outbox_app, "consumer": app}[package], [*rest, "--help"])
+    assert (result.exit_code, "Usage" in result.stdout) == (0, True)
 
 
-def test_help_is_folded_where_the_terminal_ends_and_not_where_the_source_does() -> None:
-    done = subprocess.run(
+def test_help_wraps_at_the_terminal_width() -> None:
+    result = forkserver.run(
         [sys.executable, "-m", "consumer", "run", "--help"],
         capture_output=True, text=True, check=True, cwd=ROOT, env=os.environ | {"COLUMNS": "160"},
     )  # fmt: skip
-    assert "timed out and unfinished deliveries were released." in done.stdout
+    assert "timed out and unfinished deliveries were released." in result.stdout
 
 
 @pytest.mark.parametrize(("module", "heading"), [("soak", "Soak test"), ("fire", "Job crash test")])
@@ -178,12 +183,12 @@ def test_documented_fault_injection_options_exist(module: str, heading: str) -> 
     section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]
     documented = set(re.findall(r"--[a-z]+", section))
     program = [sys.executable, "-m", f"tests.faults.{module}", "--help"]
-    done = subprocess.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
+    result = forkserver.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
     assert documented
-    assert documented <= set(re.findall(r"--[a-z]+", done.stdout))
+    assert documented <= set(re.findall(r"--[a-z]+", result.stdout))
 
 
-def test_the_commands_for_dead_letters_are_as_their_page_says() -> None:
+def test_dead_letter_commands_match_their_page() -> None:
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
     group: Any = typer.main.get_command(app)
     dead = group.commands["dead"]
@@ -195,7 +200,7 @@ def test_the_commands_for_dead_letters_are_as_their_page_says() -> None:
     assert set(re.findall(r"`(--[a-z-]+)", page)) - {"--schema"} <= set().union(*options.values())
 
 
-def test_the_commands_for_jobs_are_as_their_page_says() -> None:
+def test_job_commands_match_their_page() -> None:
     page = (ROOT / "docs/how-to/jobs.md").read_text().partition("## Commands")[2].partition("\n## ")[0]
     group: Any = typer.main.get_command(app)
     jobs = group.commands["jobs"].commands

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Callable
 
+import pytest
+
+from outbox import doctor
+from outbox.cli.commands import report
+from outbox.doctor.postgres_checks import _oldest_snapshot
+from outbox.embedded import ValkeyServer
+from outbox.store.server import OpenTransaction
+from tests.support.outbox_findings import redis_facts, single
 from tests.support.paths import ROOT
+from tests.support.snippets import shown
 
 LEVELS = {"ok", "warning", "error"}
 
@@ -20,13 +30,26 @@ def findings(source: str) -> set[tuple[str, str]]:
 
 
 def test_every_finding_is_explained() -> None:
-    made = {pair for package in ("outbox", "consumer") for pair in findings((ROOT / package / "doctor.py").read_text())}
+    files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer").rglob("doctor.py")]
+    reported = {pair for file in files for pair in findings(file.read_text())}
     rows = re.findall(
         r"^\| `([a-z][a-z-]+)` \| ([a-z, ]+) \|", (ROOT / "docs/reference/doctor.md").read_text(), re.MULTILINE
     )
     explained = {(code, level) for code, levels in rows for level in levels.split(", ")}
-    assert {code for code, _ in made} == {code for code, _ in explained}
-    assert {pair for pair in made if pair[1] != "ok"} == {pair for pair in explained if pair[1] != "ok"}
+    assert {code for code, _ in reported} == {code for code, _ in explained}
+    assert {pair for pair in reported if pair[1] != "ok"} == {pair for pair in explained if pair[1] != "ok"}
+
+
+def test_sample_matches_the_report(own_valkey: Callable[..., ValkeyServer], capsys: pytest.CaptureFixture[str]) -> None:
+    server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
+    limits = doctor.Limits()
+    eviction = single(list(doctor.redis(redis_facts(server), limits, 0.8)), "redis-eviction")
+    snapshot = _oldest_snapshot([OpenTransaction(4711, "psql", "admin", 5 * 3600, 1, True)], limits)
+    passed = [doctor.ok("other", "passed")] * 32
+    with pytest.raises(SystemExit):
+        report([snapshot, eviction, *passed], as_json=False, strict=False, everything=False)
+    output = re.sub(r"VACUUM .*", "VACUUM …", capsys.readouterr().out)
+    assert f"$ outbox doctor\n{output}" == shown("docs/reference/doctor.md", "doctor")
 
 
 def test_findings_are_extracted_from_source() -> None:

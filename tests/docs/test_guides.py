@@ -46,14 +46,14 @@ def page(name: str) -> str:
     return (ROOT / f"docs/how-to/{name}.md").read_text()
 
 
-def run(guide: str, name: str, **given: Any) -> dict[str, Any]:
+def run(guide: str, name: str, **variables: Any) -> dict[str, Any]:
     """Execute a snippet and return its namespace."""
-    space = {"__name__": f"{guide}_{name}", **given}
-    exec(compile(shown(f"docs/how-to/{guide}.md", name), f"{guide}.md", "exec", dont_inherit=True), space)  # noqa: S102  # our own page
-    return space
+    namespace = {"__name__": f"{guide}_{name}", **variables}
+    exec(compile(shown(f"docs/how-to/{guide}.md", name), f"{guide}.md", "exec", dont_inherit=True), namespace)  # noqa: S102  # our own page
+    return namespace
 
 
-def test_django(django_database_url: str) -> None:
+def test_django_example_passes(django_database_url: str) -> None:
     case = run("django", "django")["OrdersTest"]
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromTestCase(case).run(result)
@@ -69,8 +69,8 @@ from alembic.config import Config
 
 config, first = Config("alembic.ini"), sys.argv[1]
 config.print_stdout = lambda *_: None
-made = Path(command.revision(config, "outbox", rev_id="1").path)
-made.write_text(made.read_text().partition("def upgrade")[0] + first)
+script = Path(command.revision(config, "outbox", rev_id="1").path)
+script.write_text(script.read_text().partition("def upgrade")[0] + first)
 command.upgrade(config, "head")
 print(Path(command.revision(config, "orders", rev_id="2", autogenerate=True).path).read_text())
 command.upgrade(config, "head")
@@ -78,11 +78,15 @@ command.check(config)
 """
 
 
-def test_alembic(empty_database_url: str, tmp_path: Path) -> None:
+@pytest.mark.long
+def test_alembic_migrates_and_autogenerate_skips_library_tables(empty_database_url: str, tmp_path: Path) -> None:
     """Apply the snippets to a project created by `alembic init`."""
     run_here = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
     run_here([sys.executable, "-m", "alembic", "init", "migrations"], check=True)
-    models = "import sqlalchemy as sa\nall = sa.MetaData()\nsa.Table('orders', all, sa.Column('id', sa.Integer, primary_key=True))"
+    models = (
+        "import sqlalchemy as sa\nall = sa.MetaData()\n"
+        "sa.Table('orders', all, sa.Column('id', sa.Integer, primary_key=True))"
+    )
     (tmp_path / "models.py").write_text(models)
     file = tmp_path / "migrations/env.py"
     text = file.read_text().replace("target_metadata = None", "from models import all as target_metadata")
@@ -94,11 +98,13 @@ def test_alembic(empty_database_url: str, tmp_path: Path) -> None:
     file = tmp_path / "alembic.ini"
     file.write_text(re.sub("(?m)^sqlalchemy.url = .*", f"sqlalchemy.url = {url}", file.read_text()))
 
-    further = "    op.execute('CREATE TABLE audit (event uuid)')\n"  # the connection must remain usable
-    done = run_here([sys.executable, "-c", ALEMBIC, shown("docs/how-to/integrations.md", "revision") + further],
-                    env=os.environ | {"PYTHONPATH": f"{ROOT}:{tmp_path}"})  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    changes = re.findall(r"op\.(\w+)\('(\w+)'", done.stdout.partition("def downgrade")[0])
+    extra_statement = "    op.execute('CREATE TABLE audit (event uuid)')\n"  # the connection must remain usable
+    result = run_here(
+        [sys.executable, "-c", ALEMBIC, shown("docs/how-to/integrations.md", "revision") + extra_statement],
+        env=os.environ | {"PYTHONPATH": f"{ROOT}:{tmp_path}"},
+    )
+    assert result.returncode == 0, result.stderr
+    changes = re.findall(r"op\.(\w+)\('(\w+)'", result.stdout.partition("def downgrade")[0])
     assert changes == [("create_table", "orders"), ("drop_table", "audit")]
     with psycopg.connect(empty_database_url) as connection:
         record(connection, Event(topic="a", type="b", payload=1))
@@ -180,7 +186,7 @@ def test_any_language_can_record(database_url: str) -> None:
     assert sorted(described) == sorted(row[0])
 
 
-def test_psycopg(database_url: str, outbox_run: Callable[..., Counter[str]]) -> None:
+def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run: Callable[..., Counter[str]]) -> None:
     deposit = run("integrations", "record")["deposit"]
     close = run("integrations", "record-async")["close"]
 
@@ -205,7 +211,7 @@ def test_psycopg(database_url: str, outbox_run: Callable[..., Counter[str]]) -> 
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_fastapi(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fastapi_endpoint_records_an_event(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DATABASE_URL", outbox_engine.url.render_as_string(hide_password=False))
     with outbox_engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE wallets (id text, closed boolean)")
@@ -216,7 +222,7 @@ def test_fastapi(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPat
     if kind == "async":
         from fastapi.testclient import TestClient
 
-        with TestClient(module.app) as client:  # one event loop for all
+        with TestClient(module.app) as client:  # one event loop for all requests
             assert client.post("/wallets/w1/close").json() == {"closed": "w1"}
     else:
         run("integrations", "test")["test_close_records_event"](outbox_engine)
@@ -224,7 +230,7 @@ def test_fastapi(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPat
         assert connection.exec_driver_sql("SELECT type, key FROM outbox").all() == [("wallet.closed", "w1")]
 
 
-def test_two_databases(
+def test_producer_and_consumer_use_separate_databases(
     empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Run the documented commands, with the relay and worker in-process."""
@@ -237,11 +243,11 @@ def test_two_databases(
         (line,) = re.findall(rf"^\$ (.*\b{start}\b.*)", page("two-databases"), re.MULTILINE)
         line = line.replace("postgresql://shop@db1/shop", shop).replace("postgresql://billing@db2/billing", billing)
         words = shlex.split(line)
-        given = dict(word.split("=", 1) for word in words if re.match("[A-Z_]+=", word))
-        app = {"outbox": outbox.cli.app, "consumer": consumer.cli.app}[words[len(given)]]
-        done = CliRunner().invoke(app, words[len(given) + 1 :], env=given)
-        assert done.exit_code == 0, done.output
-        return done
+        variables = dict(word.split("=", 1) for word in words if re.match("[A-Z_]+=", word))
+        app = {"outbox": outbox.cli.app, "consumer": consumer.cli.app}[words[len(variables)]]
+        result = CliRunner().invoke(app, words[len(variables) + 1 :], env=variables)
+        assert result.exit_code == 0, result.output
+        return result
 
     invoices = Consumer("invoices", topics=["orders"])
     invoices.on("order.placed")(lambda event, session: None)
@@ -273,8 +279,9 @@ def test_two_databases(
 # --- deploys and retention -----------------------------------------------------------------------------------------
 
 
-def test_parked_events_are_applied_after_a_deployment(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]],
-                                                      capsys: pytest.CaptureFixture[str]) -> None:  # fmt: skip
+def test_parked_events_are_applied_after_a_deployment(
+    outbox_engine: Engine, outbox_run: Callable[..., Counter[str]], capsys: pytest.CaptureFixture[str]
+) -> None:
     new = run("upgrade", "ignore")["wallet"]
     old = Consumer("wallet", topics=["payments"])
     with Session(outbox_engine) as session, session.begin():
@@ -283,9 +290,9 @@ def test_parked_events_are_applied_after_a_deployment(outbox_engine: Engine, out
         record(session, Event(topic="payments", type="payment.printed", key="w1", payload={}))
     assert outbox_run(old) == {"parked": 3}  # the old version has no handlers
     run("upgrade", "fields", wallet=new)
-    ended: Counter[str] = Counter()
-    eventually(lambda: ended.update(outbox_run(new)) or sum(ended.values()) == 3)
-    assert ended == {"applied": 2, "ignored": 1}
+    outcomes: Counter[str] = Counter()
+    eventually(lambda: outcomes.update(outbox_run(new)) or sum(outcomes.values()) == 3)
+    assert outcomes == {"applied": 2, "ignored": 1}
     assert sorted(capsys.readouterr().out.splitlines()) == ["1 SAR", "2 USD"]
 
 

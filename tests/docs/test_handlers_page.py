@@ -64,20 +64,20 @@ class Shop:
 
 @pytest.fixture
 def shop(database_url: str) -> Iterator[Shop]:
-    made = Shop(database_url)
-    yield made
-    made.connection.close()
-    made.engine.dispose()
+    instance = Shop(database_url)
+    yield instance
+    instance.connection.close()
+    instance.engine.dispose()
 
 
 def test_every_event_attribute_is_listed() -> None:
     table = PAGE.read_text().partition("## Event attributes")[2].partition("\n## ")[0]
     listed = [name for row in re.findall(r"^\| (`.+?) \|", table, re.M) for name in re.findall(r"`event\.(\w+)", row)]
-    offered = {name for name in dir(Envelope) if not name.startswith("_")}
-    assert sorted(listed) == sorted(offered)
+    public = {name for name in dir(Envelope) if not name.startswith("_")}
+    assert sorted(listed) == sorted(public)
 
 
-def test_typed_raw_and_rejected(shop: Shop) -> None:
+def test_handlers_apply_valid_events_and_dead_letter_the_rest(shop: Shop) -> None:
     batch = [
         shop.event("payment.received", {"amount": "10.10", "further": 1}),
         shop.event("payment.received", {"amount": "0.20"}),
@@ -93,33 +93,33 @@ def test_typed_raw_and_rejected(shop: Shop) -> None:
     ]
 
 
-def test_session_factory(shop: Shop) -> None:
+def test_handler_uses_the_session_factory(shop: Shop) -> None:
     assert Processor(shop.module.crm, shop.engine).process([shop.event("customer.opened", {})]) == [APPLIED]
     assert shop.all("SELECT id FROM customers") == [("w1",)]
 
 
-def test_async(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    def answer(request: httpx.Request) -> httpx.Response:
+def test_async_handler_stores_fetched_rates(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
         return httpx.Response(200, json={"currency": request.url.path[1:], "rate": "3.75"})
 
     real = httpx.AsyncClient
-    monkeypatch.setattr(httpx, "AsyncClient", lambda **options: real(transport=httpx.MockTransport(answer), **options))
+    monkeypatch.setattr(httpx, "AsyncClient", lambda **options: real(transport=httpx.MockTransport(respond), **options))
     assert shop.processor.process([shop.event("rates.wanted", {"currencies": ["USD", "EUR"]})]) == [APPLIED]
     assert shop.all("SELECT * FROM rates") == [("USD", Decimal("3.75")), ("EUR", Decimal("3.75"))]
 
 
-def test_the_last_statement(shop: Shop) -> None:
+def test_returned_statement_is_executed(shop: Shop) -> None:
     assert shop.processor.process([shop.event("payment.listed", {}) for _ in range(3)]) == [APPLIED] * 3
     assert shop.all("SELECT DISTINCT wallet, count(*) FROM lines GROUP BY wallet") == [("w1", 3)]
 
 
-def test_batches(shop: Shop) -> None:
+def test_batch_handler_applies_every_event(shop: Shop) -> None:
     settled = [shop.event("payment.settled", {"amount": "0.10"}, key=f"w{n % 2}") for n in range(6)]
     assert shop.processor.process(settled) == [APPLIED] * 6
     assert shop.all("SELECT * FROM balances ORDER BY 1") == [("w0", Decimal("0.30")), ("w1", Decimal("0.30"))]
 
 
-def test_orders(shop: Shop) -> None:
+def test_ordered_handlers_skip_stale_and_park_early_versions(shop: Shop) -> None:
     batch = [
         shop.event("customer.moved", {"city": "Riyadh"}, version=7),
         shop.event("customer.moved", {"city": "Dammam"}, version=6),
@@ -134,7 +134,7 @@ def test_orders(shop: Shop) -> None:
     assert shop.all("SELECT what FROM history") == [("customer.opened",), ("customer.closed",)]
 
 
-def test_failures_and_time_outs(shop: Shop) -> None:
+def test_retry_policy_and_timeout_are_configured(shop: Shop) -> None:
     sources = ("unknown", "gone", "busy", "odd")
     batch = [shop.event("payment.imported", {"source": source}) for source in sources]
     assert shop.processor.process(batch) == [DEAD, DEAD, RETRY, RETRY]

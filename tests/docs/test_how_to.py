@@ -22,6 +22,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import first_time
 from pytest_outbox import missing
+from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -29,6 +30,7 @@ from tests.support.waiting import eventually
 PAGES = {name: (ROOT / f"docs/how-to/{name}.md").read_text() for name in ("effects", "idempotency")}
 
 
+@pytest.mark.long
 def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) -> None:
     script = shown("docs/how-to/effects.md", "run")
     with ExitStack() as stack:
@@ -51,16 +53,15 @@ def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) ->
     try:
         assert shell.stdin is not None
         assert shell.stdout is not None
-        wanted, output = {"mail to ali@example.com: Receipt for order", "/charges {", "/payouts {"}, ""
+        expected, output = {"mail to ali@example.com: Receipt for order", "/charges {", "/payouts {"}, ""
         for line in shell.stdout:
             output += line
-            wanted = {start for start in wanted if not line.startswith(start)}
-            if not wanted:
+            expected = {start for start in expected if not line.startswith(start)}
+            if not expected:
                 break
-        assert not wanted, output
-        eventually(
-            lambda: _completed(environment) == {"mail": 1, "charges": 1}
-        )  # the mock servers must respond before they are stopped
+        assert not expected, output
+        # The mock servers must respond before they are stopped.
+        eventually(lambda: _completed(environment) == {"mail": 1, "charges": 1})
         shell.stdin.write("\n")
         shell.stdin.flush()
         shell.stdout.read()  # blocks until every process exits
@@ -78,13 +79,14 @@ def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) ->
 
 def _completed(environment: dict[str, str]) -> dict[str, int]:
     command = [sys.executable, "-m", "outbox", "queues", "--json"]
-    queues = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+    queues = forkserver.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
     return {queue["queue"]: queue["kept"].get("completed", 0) for queue in json.loads(queues.stdout)}
 
 
+@pytest.mark.long
 def test_fastapi_example_runs(database_url: str) -> None:
     if shutil.which("curl") is None:
-        missing("no curl here")
+        missing("curl is not installed")
     script = shown("docs/how-to/idempotency.md", "run")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -108,14 +110,14 @@ def test_fastapi_example_runs(database_url: str) -> None:
     assert output.endswith("1\n0\n"), output
 
 
-def test_psycopg(database_url: str) -> None:
-    space: dict[str, Any] = {}
-    exec(compile(shown("docs/how-to/idempotency.md", "psycopg"), "idempotency.md", "exec"), space)  # noqa: S102  # our own page
+def test_psycopg_snippet_closes_a_month_once(database_url: str) -> None:
+    namespace: dict[str, Any] = {}
+    exec(compile(shown("docs/how-to/idempotency.md", "psycopg"), "idempotency.md", "exec"), namespace)  # noqa: S102  # our own page
     with psycopg.connect(database_url, autocommit=True) as connection:
         with pytest.raises(psycopg.errors.UndefinedTable):
-            space["close_books"](connection, "2026-07")  # the failure rolls back the key
+            namespace["close_books"](connection, "2026-07")  # the failure rolls back the key
         connection.execute("CREATE TABLE closed_months (month text)")
-        assert [space["close_books"](connection, "2026-07") for _ in range(3)] == [True, False, False]
+        assert [namespace["close_books"](connection, "2026-07") for _ in range(3)] == [True, False, False]
         assert connection.execute("SELECT count(*) FROM closed_months").fetchone() == (1,)
 
 
@@ -129,9 +131,9 @@ class Payment(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
-def test_async(database_url: str) -> None:
-    space: dict[str, Any] = {"Payment": Payment}
-    exec(compile(shown("docs/how-to/idempotency.md", "async"), "idempotency.md", "exec"), space)  # noqa: S102  # our own page
+def test_concurrent_webhooks_create_one_payment(database_url: str) -> None:
+    namespace: dict[str, Any] = {"Payment": Payment}
+    exec(compile(shown("docs/how-to/idempotency.md", "async"), "idempotency.md", "exec"), namespace)  # noqa: S102  # our own page
 
     async def run() -> int:
         engine = create_async_engine(database_url.replace("postgresql://", "postgresql+psycopg://"))
@@ -140,7 +142,7 @@ def test_async(database_url: str) -> None:
 
         async def receive() -> None:
             async with AsyncSession(engine) as session:
-                await space["receive"](session, "evt_1")
+                await namespace["receive"](session, "evt_1")
 
         await asyncio.gather(*(receive() for _ in range(5)))
         async with AsyncSession(engine) as session:
@@ -151,14 +153,15 @@ def test_async(database_url: str) -> None:
     assert asyncio.run(run()) == 1
 
 
-def test_delete(database_url: str) -> None:
+def test_cleanup_deletes_only_expired_keys_in_its_scope(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         for scope, key, days in (
             ("payment-webhooks", "old", 91), ("payment-webhooks", "new", 89), ("close-books", "old", 91)
         ):  # fmt: skip
             assert first_time(connection, scope, key)
             connection.execute(
-                "UPDATE processed_messages SET processed_at = now() - make_interval(days => %s) WHERE processed_at = now()",
+                "UPDATE processed_messages SET processed_at = now() - make_interval(days => %s) "
+                "WHERE processed_at = now()",
                 (days,),
             )
         assert connection.execute(shown("docs/how-to/idempotency.md", "delete").encode()).rowcount == 1
@@ -172,8 +175,8 @@ def test_first_time_needs_the_documented_privileges(database_url: str, prefix: s
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute(f"CREATE ROLE {role}".encode())
         try:
-            for right, message in (("INSERT", "permission denied"), ("SELECT", None)):
-                connection.execute(f"GRANT {right} ON processed_messages TO {role}".encode())
+            for privilege, message in (("INSERT", "permission denied"), ("SELECT", None)):
+                connection.execute(f"GRANT {privilege} ON processed_messages TO {role}".encode())
                 with connection.transaction(force_rollback=True):
                     connection.execute(f"SET LOCAL ROLE {role}".encode())
                     if message is None:

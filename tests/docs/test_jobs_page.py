@@ -31,13 +31,14 @@ def run(name: str, **names: Any) -> dict[str, Any]:
     return names
 
 
-def test_job_snippets(database_url: str, redis_url: str, prefix: str) -> None:
-    addresses: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
+def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
+    settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     sent: list[tuple[str, str]] = []
     producer = run("record")
     mailer = run("work", deliver=lambda to, idempotency_key: sent.append((to, idempotency_key)) or len(sent))["mailer"]
     assert isinstance(mailer, Consumer)
     engine = connections.engine(database_url, "shop")
+    before = time.time()
     with Session(engine) as session, session.begin():
         receipt = producer["pay"](session, SimpleNamespace(id="o1", email="a@shop.example"))
     engine.dispose()
@@ -46,7 +47,7 @@ def test_job_snippets(database_url: str, redis_url: str, prefix: str) -> None:
     assert row is not None
     later: uuid.UUID = row[0]
 
-    relay, worker = Relay(RelaySettings(**addresses)), Worker(mailer, ConsumerSettings(**addresses, block_seconds=0.05))
+    relay, worker = Relay(RelaySettings(**settings)), Worker(mailer, ConsumerSettings(**settings, block_seconds=0.05))
     lists = ListTransport.from_url(redis_url, prefix=prefix)
     try:
         relay.run_once()
@@ -64,7 +65,7 @@ def test_job_snippets(database_url: str, redis_url: str, prefix: str) -> None:
         (survey, by_sql) = sorted(lists.jobs("mail", "delayed"), key=lambda job: job.id == later)
         assert (survey.fields[b"type"], survey.priority) == (b"send_survey", "low")
         assert survey.due_at is not None
-        assert abs(survey.due_at.timestamp() - time.time() - 3 * 86_400) < 60
+        assert before - 1 <= survey.due_at.timestamp() - 3 * 86_400 <= time.time() + 1
         assert (by_sql.id, by_sql.priority, by_sql.due_at and by_sql.due_at.isoformat()) == (
             later, "low", "2030-01-31T09:00:00+00:00",
         )  # fmt: skip

@@ -1,4 +1,4 @@
-"""What docs/operations/monitoring.md says of metrics, and the runbook."""
+"""Check the metrics in the monitoring guide and the runbook."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.support.paths import ROOT
 PAGES = ROOT / "docs/operations"
 
 
-def test_the_pages_name_metrics_that_there_are() -> None:
+def test_documented_metrics_exist() -> None:
     text = (PAGES / "monitoring.md").read_text() + (PAGES / "runbook.md").read_text()
     named = set(re.findall(r"\boutbox_[a-z_]+", text))
     assert len(named) > 5
     assert named - {metric.name for metric in METRICS} == set()
 
 
-def test_a_relay_of_ones_own_shows_its_metrics_in_ones_own_registry(
+def test_embedded_relay_exports_to_the_application_registry(
     database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = re.search(r"<!-- test: metrics -->\n```python\n(.*?)```", (PAGES / "monitoring.md").read_text(), re.DOTALL)

@@ -1,12 +1,12 @@
-"""Every fenced block of README and docs: what a mark above it says is so, and the rest is at least what it says it is.
+"""Validate every fenced code block in the manual according to the mark above it.
 
-``<!-- test: NAME -->``  a test that knows the page runs it by this name
-``<!-- from: PATH -->``  it stands so in this file, which is tested
-``<!-- file: PATH -->``  the page's test writes its files into a folder and runs them; also ``change`` and ``terminal``
-``<!-- drawing -->``     for the eye alone
+``<!-- test: NAME -->``  a test refers to the block by page and name
+``<!-- from: PATH -->``  the block is an excerpt of that file
+``<!-- file: PATH -->``  the page's test writes and runs the file; likewise ``change`` and ``terminal``
+``<!-- drawing -->``     a diagram, which is not checked
 
-Without a mark: commands exist with their options, code compiles and finds what it imports from us, data and SQL can be parsed. A
-block of another kind needs a mark.
+Unmarked blocks must parse, and their commands, options and project imports must exist. A block in a language without
+a parser needs a mark.
 """
 
 from __future__ import annotations
@@ -29,39 +29,35 @@ import yaml
 
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
-from tests.support.command_lines import OTHERS, OURS, check_call
+from tests.support.command_lines import EXTERNAL_PROGRAMS, PROJECT_COMMANDS, check_call
 from tests.support.snippets import PAGES, ROOT, Block, blocks
 
-#: Their tests write all files that they show, and run them.
+#: Pages whose tests write and run every listed file.
 RUN_AS_WRITTEN = {"README.md", "docs/tutorial.md", "docs/how-to/testing.md"}
-#: What a shell does by itself, so that no list of processes has its arguments.
+#: The arguments of builtins do not appear in the process list.
 BUILT_IN = {".", "echo", "export", "jobs", "kill", "printf", "true"}
-#: An argument that has a password in it, or may have one: an address with a login, a variable with an address or a password.
-TELLS = re.compile(
+#: Arguments that may contain a password: URLs with credentials, URL or secret variables, and password options.
+PASSWORD_ARGUMENT = re.compile(
     r"://[^/@\s]*:[^/@\s]*@|\$\{?\w*(URL|URI|DSN|PASS|SECRET|AUTH)|(URL|PASS\w*|SECRET|AUTH)=|^--?(pass\w*|requirepass|a)$",
     re.IGNORECASE,
 )
-WrongUsage: type[Exception] = typer.BadParameter.mro()[
-    1
-]  # click's, or that of the copy which typer has in newer versions
+#: Newer versions of Typer vendor Click, so the class cannot be imported from `click`.
+UsageError: type[Exception] = typer.BadParameter.mro()[1]
 
 
 @pytest.mark.parametrize("block", [block for page in PAGES for block in blocks(page)], ids=str)
-def test_what_is_shown_is_so(block: Block, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_block_is_valid(block: Block, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     variables = re.findall(r"\b(?:OUTBOX|CONSUMER)_[A-Z_]+\b", block.text)
     with monkeypatch.context() as patch:
         patch.setattr("os.environ", dict.fromkeys(variables, ""))
         assert unknown_variables(RelaySettings, ConsumerSettings) == {}
     if block.mark:
-        assert MARKS[block.mark](block), f"{block.mark}: {block.name} is not so:\n{block.text}"
+        assert MARKS[block.mark](block), f"{block.mark}: {block.name} does not match the block:\n{block.text}"
     elif block.language == "sql":
         parse_sql(request.getfixturevalue("postgres_url"), block.text)
     else:
-        assert block.language in PARSERS, "no test knows this kind: mark it with the name of one that does"
+        assert block.language in PARSERS, "no parser for this language; add a test mark"
         PARSERS[block.language](block.text)
-
-
-# --- marks -------------------------------------------------------------------------------------------------------------
 
 
 @cache
@@ -82,11 +78,9 @@ MARKS: dict[str, Callable[[Block], bool]] = {
     "drawing": lambda block: block.language in ("", "text"),
 }
 
-# --- kinds -------------------------------------------------------------------------------------------------------------
-
 
 def calls(line: str) -> Iterator[list[str]]:
-    """The words of every call in a line of a shell, without what is set for it and where its output goes."""
+    """Split a shell line into commands, omitting variable assignments and redirections."""
     words = shlex.shlex(re.sub(r"\d?>+ *(&\d|\S+)", "", line), posix=True, punctuation_chars=True)
     words.whitespace_split = True
     call: list[str] = []
@@ -101,30 +95,30 @@ def calls(line: str) -> Iterator[list[str]]:
 
 def check_commands(text: str) -> None:
     lines = re.findall(r"^ *\$ (.*)", text, re.MULTILINE)
-    assert lines, "a command begins with $"
+    assert lines, "commands must begin with $"
     for line in lines:
         for words in calls(line):
             check_call(words)
 
 
-def told_by(text: str) -> list[list[str]]:
-    """Commands of a page, in a block or within a line, that show a password to everybody who looks at the processes."""
+def commands_exposing_passwords(text: str) -> list[list[str]]:
+    """Return the fenced and inline commands that expose a password in the process list."""
     lines = re.findall(r"^[ #]*(?:\$ |(?=docker run))(.*)", text, re.MULTILINE)
-    known = "|".join(map(re.escape, sorted((OTHERS | OURS.keys()) - BUILT_IN)))
+    known = "|".join(map(re.escape, sorted((EXTERNAL_PROGRAMS | PROJECT_COMMANDS.keys()) - BUILT_IN)))
     lines += re.findall(rf"(?<!`)`((?:\w+=\S* )*(?:{known}) [^`\n]+)`(?!`)", text)
     found = []
     for line in lines:
-        # What is within $(…) are commands of their own; shlex takes them for words where they are in quotes.
+        # Extract $(…) first, because shlex treats a quoted substitution as one word.
         inner = re.findall(r"\$\(([^()]*)\)", line)
         for words in [call for part in [re.sub(r"\$\([^()]*\)", "", line), *inner] for call in calls(part)]:
-            if words[0] not in BUILT_IN and any(map(TELLS.search, words[1:])):
+            if words[0] not in BUILT_IN and any(map(PASSWORD_ARGUMENT.search, words[1:])):
                 found.append(words)
     return found
 
 
 @pytest.mark.parametrize("page", [*PAGES, ROOT / "Dockerfile"], ids=lambda page: str(page.relative_to(ROOT)))
 def test_o_95_no_documented_command_has_a_password_among_its_arguments(page: Path) -> None:
-    assert told_by(page.read_text()) == []
+    assert commands_exposing_passwords(page.read_text()) == []
 
 
 @pytest.mark.parametrize(
@@ -133,25 +127,25 @@ def test_o_95_no_documented_command_has_a_password_among_its_arguments(page: Pat
         '$ outbox roles | psql --set ON_ERROR_STOP=1 "$ADMIN_URL"',
         '$ redis-cli -u "$ADMIN_URL" ACL SAVE',
         "$ A=1 psql postgresql://shop:pw@db/shop",
-        "Say `redis-cli -a pw ping`, and",
+        "Run `redis-cli -a pw ping`, and",
         "#   docker run --rm -e DATABASE_URL=… outbox-consumer outbox relay",
         '$ echo "$(openssl passwd "$PASSWORD")"',
     ],
 )
-def test_o_95_a_command_that_tells_a_password_is_seen(text: str) -> None:
-    assert len(told_by(text)) == 1
+def test_o_95_password_argument_is_detected(text: str) -> None:
+    assert len(commands_exposing_passwords(text)) == 1
 
 
 def check_python(text: str) -> None:
-    """It compiles, and we have what it imports from us, and takes from that."""
-    tree, ours = ast.parse(text), {}
+    """Check the syntax, and that imported project names and their attributes exist."""
+    tree, imported = ast.parse(text), {}
     for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] in OURS:
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] in PROJECT_COMMANDS:
             module = importlib.import_module(node.module or "")
-            ours |= {each.asname or each.name: getattr(module, each.name) for each in node.names}
+            imported |= {each.asname or each.name: getattr(module, each.name) for each in node.names}
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in ours:
-            getattr(ours[node.value.id], node.attr)
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in imported:
+            getattr(imported[node.value.id], node.attr)
 
 
 def check_dockerfile(text: str) -> None:
@@ -164,7 +158,7 @@ def check_dockerfile(text: str) -> None:
 
 
 def parse_sql(url: str, text: str) -> None:
-    """PL/pgSQL parses every statement of a block before it runs the first one: here, none."""
+    """Check the syntax only: PL/pgSQL also parses statements in a branch that never runs."""
     with psycopg.connect(url) as connection:
         connection.execute(f"DO $parsed$ BEGIN IF false THEN {text}\nEND IF; END $parsed$".encode())
 
@@ -197,13 +191,13 @@ PARSERS: dict[str, Callable[[str], object]] = {
         ("ini", "pool_mode = transaction"),
     ],
 )
-def test_what_is_wrong_is_seen(language: str, text: str) -> None:
+def test_invalid_snippet_is_rejected(language: str, text: str) -> None:
     with pytest.raises(
-        (AssertionError, AttributeError, ValueError, SyntaxError, WrongUsage, yaml.YAMLError, configparser.Error)
+        (AssertionError, AttributeError, ValueError, SyntaxError, UsageError, yaml.YAMLError, configparser.Error)
     ):
         PARSERS[language](text)
 
 
-def test_wrong_sql_is_seen(postgres_url: str) -> None:
+def test_invalid_sql_is_rejected(postgres_url: str) -> None:
     with pytest.raises(psycopg.errors.SyntaxError):
         parse_sql(postgres_url, "ALTER ROLE relay SETT x = 1;")

@@ -12,6 +12,7 @@ from tests.support.user_project import ROOT, run_pytest
 PAGE = (ROOT / "docs/how-to/testing.md").read_text()
 
 
+@pytest.mark.long
 def test_example_project_passes(tmp_path: Path, postgres_url: str, redis_url: str) -> None:
     files = dict(re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", PAGE, re.DOTALL))
     assert files.keys() == {"myapp.py", "conftest.py", "test_handlers.py", "test_retries.py", "test_end_to_end.py"}

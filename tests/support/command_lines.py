@@ -1,4 +1,4 @@
-"""Test support: command lines."""
+"""Validate documented command lines without running them."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ import consumer.cli
 import outbox.cli
 from tests.support.snippets import ROOT
 
-#: Programs of others that a reader is told to call.
-OTHERS = {
-    ".", "cat", "curl", "cut", "docker", "echo", "export", "grep", "jobs", "kill", "kubectl", "openssl", "printf", "psql", "python", "python3",
-    "redis-cli", "sha256sum", "ssh", "true", "uvicorn",
+#: Third-party programs and shell builtins that the manual uses.
+EXTERNAL_PROGRAMS = {
+    ".", "cat", "curl", "cut", "docker", "echo", "export", "grep", "jobs", "kill", "kubectl", "openssl", "printf",
+    "psql", "python", "python3", "redis-cli", "sha256sum", "ssh", "true", "uvicorn",
 }  # fmt: skip
-OURS: dict[str, Any] = {
+PROJECT_COMMANDS: dict[str, Any] = {
     "outbox": typer.main.get_command(outbox.cli.app),
     "consumer": typer.main.get_command(consumer.cli.app),
 }
 
 
 def check_call(words: list[str]) -> None:
-    """Raises what says why it cannot be called so."""
+    """Raise if the program, subcommand or arguments are invalid."""
     program, *rest = words
-    if program in OURS:
-        command = OURS[program]
+    if program in PROJECT_COMMANDS:
+        command = PROJECT_COMMANDS[program]
         while hasattr(command, "commands"):
-            assert rest, f"{program}: what?"
-            assert rest[0] in command.commands, f"{program}: there is no {rest[0]}"
+            assert rest, f"{program}: missing subcommand"
+            assert rest[0] in command.commands, f"{program}: unknown subcommand {rest[0]}"
             command, rest = command.commands[rest[0]], rest[1:]
         command.make_context(program, rest)
     elif program == "make":
-        made = (ROOT / "Makefile").read_text()
+        makefile = (ROOT / "Makefile").read_text()
         for word in rest:
-            assert re.search(rf"^{word}:|\$\({word.partition('=')[0]}\)", made, re.MULTILINE), word
+            assert re.search(rf"^{word}:|\$\({word.partition('=')[0]}\)", makefile, re.MULTILINE), word
     elif program == "pip":
         extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
         assert set(re.findall(r"outbox-consumer\[(\w+)\]", " ".join(rest))) <= extras.keys()
     else:
-        assert program in OTHERS, f"{program}: neither ours nor known"
+        assert program in EXTERNAL_PROGRAMS, f"{program}: unknown program"
