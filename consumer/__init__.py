@@ -1,4 +1,8 @@
-"""Idempotent consumer: every event takes effect exactly once in your database."""
+"""Idempotent consumer: every event takes effect exactly once in your database.
+
+Applications declare `handlers`. `runtime` starts each `worker`, which reads deliveries and passes them to `processing`.
+`ledger` has the SQL for deduplication, retries and dead letters. `operations`, `cli` and `dashboard` are for operators.
+"""
 
 from __future__ import annotations
 

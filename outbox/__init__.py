@@ -1,4 +1,9 @@
-"""Transactional outbox: record events in your business transaction, and a relay publishes them to Redis."""
+"""Transactional outbox: record events in your business transaction, and a relay publishes them to Redis.
+
+`writer` records an `envelope.Event`. `relay` reads events through `store` (SQL) and publishes them through `transport`
+(Redis). `operations`, `doctor`, `metrics` and `cli` are for operators. `settings`, `telemetry`, `postgres` and `text`
+are shared with the consumer.
+"""
 
 from __future__ import annotations
 

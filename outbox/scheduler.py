@@ -1,7 +1,7 @@
 """Timers and periodic tasks for the relay and worker loops.
 
-Nothing here starts a thread or sleeps. A loop calls `Scheduler.run_due` between units of work, so tasks can share its
-connections. All times are `time.monotonic` seconds.
+Nothing here starts a thread or sleeps. A loop checks its timers or calls `Scheduler.run_due` between units of work, so
+tasks can share its connections. All times are `time.monotonic` seconds.
 """
 
 from __future__ import annotations

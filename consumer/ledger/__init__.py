@@ -7,6 +7,7 @@
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
 * `session`: settings and identity of the database session.
 * `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
+* `inspection`: read-only queries for the outbox commands.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.
 """

@@ -8,5 +8,8 @@ A handler cannot tell how many events were read with its own: each call has its 
         COMMIT, usually without waiting for the disk         transactions
     barrier: wait for the disk and check the ledger rows     transactions
 
+If a handler fails, `errors` classifies the exception, `outcomes` chooses between a retry and a dead letter, and
+`bookkeeping` stores the result.
+
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
 """

@@ -298,14 +298,6 @@ def _remedy(error: BaseException) -> str:
     return ""
 
 
-def order_commands(application: typer.Typer, names: str) -> None:
-    """Set the order in which help lists the commands."""
-    places = {name: place for place, name in enumerate(names.split())}
-    application.registered_commands.sort(
-        key=lambda command: places[str(command.name or getattr(command.callback, "__name__", ""))]
-    )
-
-
 def unwrap_help(application: typer.Typer) -> None:
     """Unwrap help paragraphs, because typer preserves a docstring's line breaks."""
     for command in application.registered_commands:

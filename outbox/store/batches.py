@@ -110,7 +110,10 @@ class BatchQueries:
         return None if row[0] is None else int(row[0])
 
     def token(self, connection: Connection, seq: int) -> str | None:
-        """Return a batch's token, or None if the batch does not exist. Uses outbox_batch_pkey."""
+        """Return a batch's token, or None if the batch does not exist. Uses outbox_batch_pkey.
+
+        The token is random. It distinguishes two batches with the same number, which a restore can produce.
+        """
         query = self._sql("SELECT token::text FROM {outbox_batch} WHERE seq = %s AND {fence}")
         row = connection.execute(query, (seq,)).fetchone()
         return row[0] if row else None
