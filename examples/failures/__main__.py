@@ -1,6 +1,6 @@
 """``python -m examples.failures`` runs the gallery."""
 
-from examples.failures.gallery import main
+from examples.failures.runner import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

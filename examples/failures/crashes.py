@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from examples.failures.place import GROUP, STREAM, Place, payments, wait_for
-from examples.failures.stage import Failure, Scene, die
+from examples.failures.system import GROUP, STREAM, Place, payments, wait_for
+from examples.failures.harness import Failure, Scene, die
 from outbox.telemetry import Outcomes
 
 QUEUE, UNLUCKY = "queue", "payment-3"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from examples.failures.place import payments, wait_for
-from examples.failures.stage import Failure, Scene
+from examples.failures.system import payments, wait_for
+from examples.failures.harness import Failure, Scene
 from outbox.embedded import ValkeyServer
 
 

@@ -6,8 +6,8 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from examples.failures.place import STREAM, Place, payments, wait_for
-from examples.failures.stage import Failure, Scene
+from examples.failures.system import STREAM, Place, payments, wait_for
+from examples.failures.harness import Failure, Scene
 from outbox.embedded import ValkeyServer
 
 # --- eviction: a cache on the same server ---------------------------------------------------------------------------

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from examples.failures.place import payments
-from examples.failures.stage import Failure, Scene
+from examples.failures.system import payments
+from examples.failures.harness import Failure, Scene
 
 EARLY, LATE = payments(2)
 

@@ -7,8 +7,8 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from examples.failures.place import GROUP, STREAM, Place, payments, wait_for
-from examples.failures.stage import Failure, Scene, ended
+from examples.failures.system import GROUP, STREAM, Place, payments, wait_for
+from examples.failures.harness import Failure, Scene, ended
 
 WAITS = """
     SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'

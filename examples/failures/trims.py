@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import redis
 
-from examples.failures.place import GROUP, STREAM, Place, payments
-from examples.failures.stage import Failure, Scene, die
+from examples.failures.system import GROUP, STREAM, Place, payments
+from examples.failures.harness import Failure, Scene, die
 from outbox.operations import status
 
 # --- 1,006 payments, of which 3 are handled when the consumers go down ------------------------------------------------

@@ -25,7 +25,7 @@ from examples.wallet import naive
 from examples.wallet.models import Customer, create_tables
 from examples.wallet.report import Report, riyal
 from examples.wallet.service import announce_move, move_customer, receive_payment
-from examples.wallet.stage import DemoError, Stage, stage
+from examples.wallet.sandbox import DemoError, Stage, stage
 from outbox import Writer
 from outbox import schema as schemas
 from outbox.embedded import EmbeddedServer, EmbeddedServerError, PostgresServer, ValkeyServer

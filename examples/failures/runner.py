@@ -16,8 +16,8 @@ import psycopg
 import redis
 
 from examples.failures import crashes, failover, losses, polling, slow, trims
-from examples.failures.place import GalleryError
-from examples.failures.stage import Failure, Stage, stage
+from examples.failures.system import GalleryError
+from examples.failures.harness import Failure, Stage, stage
 from outbox.embedded import EmbeddedServerError, redis_servers
 from outbox.errors import OutboxError
 

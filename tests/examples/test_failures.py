@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.failures import gallery, polling
+from examples.failures import polling, runner
 from outbox.embedded import redis_servers
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
@@ -88,7 +88,7 @@ def _cells(row: str) -> list[str]:
 def test_a_figure_that_is_not_as_expected_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     (exhibit,) = polling.EXHIBITS
     sabotaged = replace(exhibit, ours=exhibit.naive)
-    assert gallery.main(["--server", "valkey9"], [sabotaged]) == 1
+    assert runner.main(["--server", "valkey9"], [sabotaged]) == 1
     printed = capsys.readouterr()
     assert "1 of 2 lost          all 2 once      1 of 2 lost     DIFFERS" in printed.out
     assert "1 of 1 differ." in printed.out
@@ -98,8 +98,8 @@ def test_a_figure_that_is_not_as_expected_is_shown(capsys: pytest.CaptureFixture
 @pytest.mark.long
 def test_what_does_not_happen_is_an_error(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that does not die as it should shows nothing."""
-    unscathed = replace(gallery.EXHIBITS[0], naive=lambda scene: str(scene.killed(int)))
-    assert gallery.main(["--server", "valkey9"], [unscathed]) == 2
+    unscathed = replace(runner.EXHIBITS[0], naive=lambda scene: str(scene.killed(int)))
+    assert runner.main(["--server", "valkey9"], [unscathed]) == 2
     assert "ended with status 0 instead of -9" in capsys.readouterr().err
 
 

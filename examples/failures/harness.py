@@ -20,7 +20,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from examples.failures.place import EFFECT, WAIT_SECONDS, GalleryError, Place
+from examples.failures.system import EFFECT, WAIT_SECONDS, GalleryError, Place
 from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 
