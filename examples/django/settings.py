@@ -1,4 +1,4 @@
-"""The least that Django needs; yours say more."""
+"""Minimal Django settings for the example."""
 
 import os
 
@@ -13,8 +13,8 @@ ROOT_URLCONF = "examples.django.orders.views"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-# The same address as the relay's and the consumer's.
-_address = conninfo_to_dict(database_url_from_environment())
+# Use the same database URL as the relay and the consumer.
+_options = conninfo_to_dict(database_url_from_environment())
 DATABASES = {
-    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": _address.pop("dbname", None), "OPTIONS": _address}
+    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": _options.pop("dbname", None), "OPTIONS": _options}
 }

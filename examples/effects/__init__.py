@@ -1,7 +1,5 @@
-"""What a handler does outside the database: a mail, a payment with an idempotency key, one without.
+"""External side effects: email, and payment APIs with and without idempotency keys.
 
-A call cannot be part of a transaction. So a handler records a job for it in its transaction, with an id derived from
-the event that it handles, and a consumer of its own makes the call. `docs/how-to/effects.md` says how to run them, and
-what remains possible with each kind of API; `tests/examples/test_effects.py` kills the consumers in the worst moment
-and counts.
+An external call cannot join a transaction. A handler therefore records a job with an ID derived from its event, and a
+separate consumer makes the call. See docs/how-to/effects.md for instructions and the remaining risks.
 """

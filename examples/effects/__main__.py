@@ -1,5 +1,4 @@
-"""Something to do: ``python -m examples.effects`` makes the examples' tables, and records one order that was paid, one charge and
-one payout."""
+"""``python -m examples.effects`` creates the tables and records sample messages."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from outbox.schema import engine
 
 
 def main() -> None:
-    """Record them in one transaction."""
+    """Record a paid order, a charge and a payout in one transaction."""
     shop = engine(os.environ["DATABASE_URL"], "examples")
     Base.metadata.create_all(shop)
     order = f"order-{uuid.uuid4().hex[:8]}"
@@ -24,10 +23,10 @@ def main() -> None:
             session,
             Event(topic="orders", type="order.paid", key=order, payload=paid),
             Job(queue="charges", type="charge_card", key=order, payload={"amount_halala": 4950}),
-            Event(topic="payouts", type="payout.wanted", key="account-1", payload={"amount_halala": 4000}),
+            Event(topic="payouts", type="payout.requested", key="account-1", payload={"amount_halala": 4000}),
         )
     shop.dispose()
-    print(f"{order} is recorded, with a charge and a payout")
+    print(f"Recorded {order}, a charge and a payout")
 
 
 if __name__ == "__main__":

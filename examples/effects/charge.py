@@ -1,7 +1,6 @@
-"""A card is charged by an API that takes an idempotency key: ``consumer run examples.effects.charge:billing``.
+"""Charge a card with an idempotency key: ``consumer run examples.effects.charge:billing``.
 
-The key is the job's id, the same at every try, so however often this runs the card is charged once: for as long as the
-API remembers keys.
+The key is the job ID, which is stable across retries. The card is charged once as long as the API retains the key.
 """
 
 from __future__ import annotations
@@ -14,17 +13,17 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Retry
 from examples.effects.models import Charge
 
-billing = Consumer("billing", queues=["charges"], retry=Retry(retry_on=(httpx.TransportError,)))  # away, or too slow
+billing = Consumer("billing", queues=["charges"], retry=Retry(retry_on=(httpx.TransportError,)))  # outage or timeout
 
 
 @billing.job("charge_card")
 def charge(job: Envelope, session: Session) -> None:
-    """Charge, and keep what the API answered. A time-out raises: the next try has the same key, and gets the answer."""
-    answer = httpx.post(
+    """Charge the card and store the charge ID. A retry after a timeout receives the original response."""
+    response = httpx.post(
         f"{os.environ['PAYMENTS_URL']}/charges",
         json={"order": job.key, "amount_halala": job.payload["amount_halala"]},
         headers={"Idempotency-Key": str(job.id)},
         timeout=10,
     )
-    answer.raise_for_status()
-    session.add(Charge(order_id=job.key, charge_id=answer.json()["id"]))
+    response.raise_for_status()
+    session.add(Charge(order_id=job.key, charge_id=response.json()["id"]))

@@ -1,8 +1,7 @@
-"""A receipt by mail: ``consumer run examples.effects.mail:shop`` and ``consumer run examples.effects.mail:mailer``.
+"""Email a receipt: ``consumer run examples.effects.mail:shop`` and ``consumer run examples.effects.mail:mailer``.
 
-The order and the job of sending a receipt are one transaction. The mail follows: at least once, and each time with the
-same Message-ID, by which many mailboxes show it once. That is the best that SMTP allows: it has no way to ask whether a
-mail was taken.
+The order and its receipt job commit together. SMTP cannot report whether an earlier attempt was accepted, so the
+email is sent at least once. Its Message-ID is stable, which lets many mailboxes hide duplicates.
 """
 
 from __future__ import annotations
@@ -18,15 +17,14 @@ from examples.effects.models import Order
 from outbox import Job, record
 
 shop = Consumer("shop", topics=["orders"])
-away = Retry(
-    retry_on=(ConnectionError, smtplib.SMTPServerDisconnected)
-)  # says nothing about a mail, so it counts for nothing
-mailer = Consumer("mailer", queues=["mail"], retry=away)
+# An outage is not caused by the job, so it does not count as an attempt.
+retry_outages = Retry(retry_on=(ConnectionError, smtplib.SMTPServerDisconnected))
+mailer = Consumer("mailer", queues=["mail"], retry=retry_outages)
 
 
 @shop.on("order.paid")
-def keep(event: Envelope, session: Session) -> None:
-    """Keep the order, and have a receipt sent."""
+def store_order(event: Envelope, session: Session) -> None:
+    """Store the order and record a job to send its receipt."""
     session.add(Order(id=event.key, amount_halala=event.payload["amount_halala"]))
     receipt = Job(
         queue="mail",
@@ -40,7 +38,7 @@ def keep(event: Envelope, session: Session) -> None:
 
 @mailer.job("send_receipt")
 def send(job: Envelope, session: Session) -> dict[str, str]:
-    """Send it; nothing here is written to the database but the ledger row."""
+    """Send the receipt. The only database write is the ledger row."""
     message = EmailMessage()
     message["Message-ID"] = f"<{job.id}@shop.example>"
     message["Date"] = job.time
@@ -51,7 +49,7 @@ def send(job: Envelope, session: Session) -> dict[str, str]:
         try:
             server.send_message(message)
         except smtplib.SMTPRecipientsRefused as error:
-            if all(code >= 500 for code, _ in error.recipients.values()):  # 4xx: later, perhaps
+            if all(code >= 500 for code, _ in error.recipients.values()):  # 4xx errors are temporary
                 raise Reject("no such mailbox") from error
             raise
-    return {"message_id": message["Message-ID"]}  # the job's result: for people
+    return {"message_id": message["Message-ID"]}  # the job's result, shown to operators

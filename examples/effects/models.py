@@ -1,4 +1,4 @@
-"""Tables of the examples' own."""
+"""Tables of the side effect examples."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 
 class Base(DeclarativeBase):
-    """Of these tables. They have no foreign keys: an order is known to others by its events alone."""
+    """Base class of the models. There are no foreign keys, because the services share only events."""
 
 
 class Order(Base):
-    """What was paid for."""
+    """A paid order."""
 
     __tablename__ = "effects_orders"
     id: Mapped[str] = mapped_column(primary_key=True)
@@ -21,7 +21,7 @@ class Order(Base):
 
 
 class Charge(Base):
-    """A card was charged, with the API's own number for it."""
+    """A card charge and the ID that the payment API assigned to it."""
 
     __tablename__ = "effects_charges"
     order_id: Mapped[str] = mapped_column(primary_key=True)
@@ -29,7 +29,7 @@ class Charge(Base):
 
 
 class Payout(Base):
-    """Money that was sent, or may have been: ``unknown`` is for a person to look at."""
+    """A payout attempt. An operator must resolve the status ``unknown``."""
 
     __tablename__ = "effects_payouts"
     __table_args__ = (CheckConstraint("status IN ('begun', 'paid', 'unknown')", "effects_payouts_status"),)

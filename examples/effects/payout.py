@@ -1,9 +1,9 @@
-"""Money is sent by an API without idempotency keys. There are three ways; none of them is exactly once.
+"""Three strategies for a payout API without idempotency keys. None guarantees exactly one payout.
 
-* ``at_least_once``: call, and call again when in doubt. Possible: twice.
-* ``at_most_once``: note that it begins, in a transaction that commits before the call; what was begun and not finished is never
-  tried again, and a person looks at it. Possible: not at all, but never without a row that says ``unknown``.
-* ``asking``: ask whether it was done before doing it. Possible: twice, when the first request was still under way.
+* ``at_least_once`` retries when the outcome is unknown. It may pay twice.
+* ``at_most_once`` commits a record of the attempt before the call and never repeats an unfinished attempt. It may not
+  pay at all, but then leaves a row with the status ``unknown`` for an operator.
+* ``check_first`` looks up the payout before sending it. It may pay twice if the first request is still in flight.
 
 Run one of these consumers: ``consumer run examples.effects.payout:at_most_once``. For ``at_least_once``, set
 ``CONSUMER_DURABLE_COMMITS=true``, or a PostgreSQL crash can repeat several calls. Job consumers do that by default.
@@ -21,41 +21,41 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Retry
 from examples.effects.models import Payout
 
-away = Retry(retry_on=(httpx.ConnectError,))  # nothing was sent: tried until it can be, and not counted
-at_least_once = Consumer("payouts-at-least-once", topics=["payouts"], retry=away)
-at_most_once = Consumer("payouts-at-most-once", topics=["payouts"], retry=away)
-asking = Consumer("payouts-asking", topics=["payouts"], retry=away)
+retry_outages = Retry(retry_on=(httpx.ConnectError,))  # no request was sent, so retry indefinitely
+at_least_once = Consumer("payouts-at-least-once", topics=["payouts"], retry=retry_outages)
+at_most_once = Consumer("payouts-at-most-once", topics=["payouts"], retry=retry_outages)
+check_first = Consumer("payouts-check-first", topics=["payouts"], retry=retry_outages)
 
 
-@at_least_once.on("payout.wanted")
+@at_least_once.on("payout.requested")
 def pay(event: Envelope, session: Session) -> None:
-    """Who dies after the call and before the COMMIT has paid, and nobody here knows."""
+    """Send the payout. A crash between the call and the commit leaves no record, so the retry pays again."""
     _call(event).raise_for_status()
     session.add(Payout(id=event.id, status="paid"))
 
 
-@at_most_once.on("payout.wanted")
+@at_most_once.on("payout.requested")
 def pay_unless_begun(event: Envelope, session: Session) -> None:
-    """Who finds that it was begun has died before, or got no answer. The call is not made again."""
+    """Send the payout unless an earlier attempt began and then crashed or lost its response."""
     begin = insert(Payout).values(id=event.id, status="begun").on_conflict_do_nothing().returning(Payout.id)
-    with session.connection().engine.begin() as own:  # a transaction of its own, over before the call
-        is_first = own.execute(begin).first() is not None
+    with session.connection().engine.begin() as separate:  # commits before the call
+        is_first = separate.execute(begin).first() is not None
     status = "unknown"
     if is_first:
         try:
             status = "paid" if _call(event).is_success else "unknown"
-        except httpx.ConnectError:  # nothing was sent: this can be tried again
-            with session.connection().engine.begin() as own:
-                own.execute(delete(Payout).where(Payout.id == event.id))
+        except httpx.ConnectError:  # no request was sent, so a retry is safe
+            with session.connection().engine.begin() as separate:
+                separate.execute(delete(Payout).where(Payout.id == event.id))
             raise
     session.execute(update(Payout).where(Payout.id == event.id).values(status=status))
 
 
-@asking.on("payout.wanted")
-def pay_unless_known(event: Envelope, session: Session) -> None:
-    """The event's id is the reference that the API files the payout under, and can be asked for."""
-    known = httpx.get(f"{os.environ['PAYMENTS_URL']}/payouts", params={"reference": str(event.id)}, timeout=10)
-    if not known.raise_for_status().json():
+@check_first.on("payout.requested")
+def pay_unless_exists(event: Envelope, session: Session) -> None:
+    """Send the payout unless the API already has one with the event ID as its reference."""
+    existing = httpx.get(f"{os.environ['PAYMENTS_URL']}/payouts", params={"reference": str(event.id)}, timeout=10)
+    if not existing.raise_for_status().json():
         _call(event).raise_for_status()
     session.add(Payout(id=event.id, status="paid"))
 

@@ -1,6 +1,6 @@
-"""A mail server and a payment API for the examples to call: ``python -m examples.effects.servers``.
+"""A mock mail server and payment API: ``python -m examples.effects.servers``.
 
-They keep what they take in memory. For the tests they can keep a caller waiting in the worst moment.
+Both store requests in memory. Tests can block a request in order to kill the caller at that point.
 """
 
 from __future__ import annotations
@@ -19,64 +19,64 @@ from urllib.parse import parse_qs, urlsplit
 
 from aiosmtpd.smtp import SMTP
 
-Moment = Literal["before", "after"]
+Phase = Literal["before", "after"]
 
 
-class Held:
-    """Keeps requests waiting before or after they take effect, until they are released."""
+class RequestBlocker:
+    """Blocks requests before or after they take effect, until released."""
 
     def __init__(self) -> None:
-        self.at: Moment | None = None
+        self.phase: Phase | None = None
         self.arrived = threading.Event()
         self.released = threading.Event()
 
-    def wait(self, moment: Moment) -> None:
-        if self.at == moment:
+    def wait(self, phase: Phase) -> None:
+        if self.phase == phase:
             self.arrived.set()
             assert self.released.wait(60)
 
     def release(self) -> None:
-        self.at = None
+        self.phase = None
         self.released.set()
 
 
 class PaymentApi:
-    """Charges by ``POST /charges`` (with an Idempotency-Key) and payouts by ``POST /payouts`` (without one).
+    """Serves ``POST /charges`` (with an Idempotency-Key) and ``POST /payouts`` (without one).
 
     Args:
-        port: 0: one that the system chooses.
-        say: is told what it does.
+        port: 0 selects a free port.
+        log: Called with a description of each POST request.
 
     Attributes:
-        charges: what was charged, in order.
-        payouts: what was paid out, in order.
-        calls: how many requests to do one of them came.
-        silent: it ends the connection where an answer should come, after doing what was asked.
+        charges: Executed charges, in order.
+        payouts: Executed payouts, in order.
+        calls: The number of POST requests received.
+        drop_responses: If true, execute each POST request and close the connection without responding.
     """
 
-    def __init__(self, host: str = "127.0.0.1", port: int = 0, say: Callable[[str], object] = lambda _: None) -> None:
+    def __init__(self, host: str = "127.0.0.1", port: int = 0, log: Callable[[str], object] = lambda _: None) -> None:
         self.charges: list[dict[str, Any]] = []
         self.payouts: list[dict[str, Any]] = []
         self.calls = 0
-        self.silent = False
-        self.held = Held()
+        self.drop_responses = False
+        self.blocker = RequestBlocker()
         self._keys: dict[str, dict[str, Any]] = {}
         self._lock = threading.Lock()
-        self._say = say
+        self._log = log
         api = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                booked = api.book(self.path, body, self.headers["Idempotency-Key"])
-                if not api.silent:
-                    self._answer(201, booked)
+                result = api.execute(self.path, body, self.headers["Idempotency-Key"])
+                if not api.drop_responses:
+                    self._respond(201, result)
 
             def do_GET(self) -> None:
                 (reference,) = parse_qs(urlsplit(self.path).query)["reference"]
-                self._answer(200, [one for one in api.payouts if one["reference"] == reference])
+                self._respond(200, [payout for payout in api.payouts if payout["reference"] == reference])
 
-            def _answer(self, status: int, value: object) -> None:
+            def _respond(self, status: int, value: object) -> None:
                 data = json.dumps(value).encode()
                 try:
                     self.send_response(status)
@@ -84,7 +84,7 @@ class PaymentApi:
                     self.end_headers()
                     self.wfile.write(data)
                 except ConnectionError:
-                    pass  # the caller was killed: that is what it is for
+                    pass  # tests kill the caller during a request
 
             def log_message(self, *_: object) -> None: ...
 
@@ -93,56 +93,56 @@ class PaymentApi:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Serves in a thread; lets go of whom it keeps waiting at the end."""
+        """Serve in a thread, and release blocked requests on exit."""
         thread = threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True)
         thread.start()
         try:
             yield
         finally:
-            self.held.release()
+            self.blocker.release()
             self._server.shutdown()
             thread.join()
             self._server.server_close()
 
-    def book(self, path: str, body: dict[str, Any], key: str | None) -> dict[str, Any]:
+    def execute(self, path: str, body: dict[str, Any], key: str | None) -> dict[str, Any]:
         with self._lock:
             self.calls += 1
-        self.held.wait("before")
+        self.blocker.wait("before")
         with self._lock:
-            made = self.charges if path == "/charges" else self.payouts
-            booked = self._keys.get(key) if key else None
-            again = booked is not None
-            if booked is None:
-                booked = {"id": f"{path[1:3]}_{len(made) + 1}", **body}
-                made.append(booked)
+            records = self.charges if path == "/charges" else self.payouts
+            result = self._keys.get(key) if key else None
+            replayed = result is not None
+            if result is None:
+                result = {"id": f"{path[1:3]}_{len(records) + 1}", **body}
+                records.append(result)
                 if key:
-                    self._keys[key] = booked
-        self._say(f"{path} {booked}" + (", with a key that was used: nothing is done" if again else ""))
-        self.held.wait("after")
-        return booked
+                    self._keys[key] = result
+        self._log(f"{path} {result}" + (" (replayed: idempotency key already used)" if replayed else ""))
+        self.blocker.wait("after")
+        return result
 
 
 class Mailbox:
-    """An SMTP server (aiosmtpd), and what it took.
+    """An SMTP server that stores the messages it accepts.
 
     Args:
-        port: 0: one that the system chooses.
-        say: is told what it takes.
+        port: 0 selects a free port.
+        log: Called with a description of each message.
 
     Attributes:
-        refused: addresses, and what it says to them.
+        refused: SMTP error replies by recipient address.
     """
 
-    def __init__(self, host: str = "127.0.0.1", port: int = 0, say: Callable[[str], object] = lambda _: None) -> None:
+    def __init__(self, host: str = "127.0.0.1", port: int = 0, log: Callable[[str], object] = lambda _: None) -> None:
         self.refused: dict[str, str] = {}
         self.messages: list[Message] = []
-        self.held = Held()
+        self.blocker = RequestBlocker()
         self.host, self.port = host, port
-        self._say = say
+        self._log = log
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Serves in a thread. aiosmtpd's own Controller wants to know the port before."""
+        """Serve in a thread. aiosmtpd's Controller is unsuitable because it requires a fixed port."""
         loop = asyncio.new_event_loop()
         server = loop.run_until_complete(loop.create_server(lambda: SMTP(self, loop=loop), self.host, self.port))
         self.port = server.sockets[0].getsockname()[1]
@@ -151,7 +151,7 @@ class Mailbox:
         try:
             yield
         finally:
-            self.held.release()
+            self.blocker.release()
             loop.call_soon_threadsafe(server.close)
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
@@ -161,28 +161,28 @@ class Mailbox:
         if address in self.refused:
             return self.refused[address]
         envelope.rcpt_tos.append(address)
-        return "250 known"
+        return "250 OK"
 
     async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:
         message = email.message_from_bytes(envelope.content)
         self.messages.append(message)
-        self._say(f"mail to {message['To']}: {message['Subject']}, {message['Message-ID']}")
-        await asyncio.to_thread(self.held.wait, "after")
-        return "250 taken"
+        self._log(f"mail to {message['To']}: {message['Subject']}, {message['Message-ID']}")
+        await asyncio.to_thread(self.blocker.wait, "after")
+        return "250 OK"
 
 
 def main() -> None:
-    """Run both where SMTP_HOST, SMTP_PORT and PAYMENTS_URL say, and print what they take."""
+    """Serve at SMTP_HOST, SMTP_PORT and PAYMENTS_URL, and print each request."""
     url = urlsplit(os.environ["PAYMENTS_URL"])
-    api = PaymentApi(url.hostname or "127.0.0.1", url.port or 80, say=_print)
-    box = Mailbox(os.environ["SMTP_HOST"], int(os.environ["SMTP_PORT"]), say=_print)
+    api = PaymentApi(url.hostname or "127.0.0.1", url.port or 80, log=_print)
+    box = Mailbox(os.environ["SMTP_HOST"], int(os.environ["SMTP_PORT"]), log=_print)
     with suppress(KeyboardInterrupt), api.running(), box.running():
-        _print(f"mails are taken at {box.host}:{box.port}, payments at {api.url}; Ctrl-C ends both")
+        _print(f"SMTP server at {box.host}:{box.port}, payment API at {api.url}; press Ctrl-C to stop")
         threading.Event().wait()
 
 
-def _print(what: str) -> None:
-    print(what, flush=True)
+def _print(line: str) -> None:
+    print(line, flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``python -m examples.failures`` runs the gallery."""
+"""``python -m examples.failures`` runs the failure scenarios."""
 
 from examples.failures.runner import main
 

@@ -1,101 +1,101 @@
-"""The worker is killed, and another one goes on: five payments, of which the third kills its worker by a real SIGKILL."""
+"""A worker is killed with SIGKILL on the third of five payments, and another worker takes over."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from examples.failures.system import GROUP, STREAM, Place, payments, wait_for
-from examples.failures.harness import Failure, Scene, die
+from examples.failures.harness import Sandbox, Scenario, crash
+from examples.failures.system import GROUP, STREAM, PaymentSystem, payments, wait_for
 from outbox.telemetry import Outcomes
 
-QUEUE, UNLUCKY = "queue", "payment-3"
+QUEUE, CRASH_PAYMENT = "queue", "payment-3"
 
 
-def naive_brpop(scene: Scene) -> str:
-    """What BRPOP has handed out is nowhere but in the worker's memory."""
-    place = scene.place
-    place.redis.lpush(QUEUE, *payments(5))
-    scene.killed(brpop, place, die_at_unlucky)
-    brpop(place)
-    return place.outcome(5)
+def naive_brpop(sandbox: Sandbox) -> str:
+    """After BRPOP, the message exists only in the worker's memory."""
+    system = sandbox.system
+    system.redis.lpush(QUEUE, *payments(5))
+    sandbox.run_until_killed(brpop, system, crash_on_third_payment)
+    brpop(system)
+    return system.outcome(5)
 
 
-def brpop(place: Place, before_commit: Callable[[str], None] = lambda name: None) -> None:
-    """A worker: take, handle, until nothing is left."""
-    while popped := place.redis.brpop(QUEUE, timeout=0.1):
+def brpop(system: PaymentSystem, before_commit: Callable[[str], None] = lambda name: None) -> None:
+    """Pop and apply payments until the list is empty."""
+    while popped := system.redis.brpop(QUEUE, timeout=0.1):
         name = popped[1]
         before_commit(name)
-        place.apply([name])
+        system.apply([name])
 
 
-def naive_ack_first(scene: Scene) -> str:
-    """What is acknowledged is forgotten, done or not: "at most once"."""
-    place = scene.place
-    place.make_group()
-    place.add(payments(5))
-    scene.killed(ack_first, place, die_at_unlucky)
-    ack_first(place)
-    return place.outcome(5)
+def naive_ack_first(sandbox: Sandbox) -> str:
+    """An acknowledged message is never redelivered, even if it was not applied (at-most-once delivery)."""
+    system = sandbox.system
+    system.create_group()
+    system.add(payments(5))
+    sandbox.run_until_killed(ack_first, system, crash_on_third_payment)
+    ack_first(system)
+    return system.outcome(5)
 
 
-def ack_first(place: Place, before_commit: Callable[[str], None] = lambda name: None) -> None:
-    """A worker: read, acknowledge, handle."""
-    while entries := place.read(1):
-        place.redis.xack(STREAM, GROUP, *entries)
+def ack_first(system: PaymentSystem, before_commit: Callable[[str], None] = lambda name: None) -> None:
+    """Acknowledge each payment before applying it."""
+    while entries := system.read(1):
+        system.redis.xack(STREAM, GROUP, *entries)
         for name in entries.values():
             before_commit(name)
-        place.apply(entries.values())
+        system.apply(entries.values())
 
 
-def naive_dedup_mark(scene: Scene) -> str:
-    """A mark "seen" in Redis and the effect in PostgreSQL are two writes, and it is the mark that survives."""
-    place = scene.place
-    place.make_group()
-    place.add(payments(5))
-    scene.killed(dedup_mark, place, die_at_unlucky)
+def naive_dedup_mark(sandbox: Sandbox) -> str:
+    """The Redis marker and the PostgreSQL change are separate writes, and only the marker survives the crash."""
+    system = sandbox.system
+    system.create_group()
+    system.add(payments(5))
+    sandbox.run_until_killed(dedup_mark, system, crash_on_third_payment)
 
-    def handled_by_another() -> bool:
-        dedup_mark(place)
-        return place.settled()
+    def recovered() -> bool:
+        dedup_mark(system)
+        return system.is_drained()
 
-    wait_for("what the dead worker had is taken over", handled_by_another)
-    return place.outcome(5)
+    wait_for("the crashed worker's delivery to be claimed", recovered)
+    return system.outcome(5)
 
 
-def dedup_mark(place: Place, before_commit: Callable[[str], None] = lambda name: None) -> None:
-    """A worker: take over or read, mark, handle, acknowledge."""
-    while entries := place.take_over("w2") or place.read(1):
+def dedup_mark(system: PaymentSystem, before_commit: Callable[[str], None] = lambda name: None) -> None:
+    """Mark each payment as seen, apply it and acknowledge it."""
+    while entries := system.claim("w2") or system.read(1):
         for entry, name in entries.items():
-            if place.redis.set(f"seen:{name}", 1, nx=True, ex=86_400):  # else somebody has seen it; but is it done?
+            if system.redis.set(f"seen:{name}", 1, nx=True, ex=86_400):  # seen does not imply applied
                 before_commit(name)
-                place.apply([name])
-            place.redis.xack(STREAM, GROUP, entry)
+                system.apply([name])
+            system.redis.xack(STREAM, GROUP, entry)
 
 
-def our_crash_in_the_handler(scene: Scene) -> str:
-    """Not committed is not done: the transaction rolls back with the ledger row in it, and the delivery stays pending."""
-    return our_crash(scene.place, scene, dying_in_the_handler)
+def outbox_crash_in_handler(sandbox: Sandbox) -> str:
+    """The transaction rolls back, including its ledger row, and the delivery stays pending."""
+    return outbox_crash(sandbox.system, sandbox, crash_in_handler)
 
 
-def our_crash_before_the_ack(scene: Scene) -> str:
-    """Committed, not acknowledged: it comes again, and the ledger knows it."""
-    return our_crash(scene.place, scene, dying_before_the_ack)
+def outbox_crash_before_ack(sandbox: Sandbox) -> str:
+    """The committed event is redelivered, and the ledger identifies it as a duplicate."""
+    return outbox_crash(sandbox.system, sandbox, crash_before_ack)
 
 
-def our_crash(place: Place, scene: Scene, dying: Callable[[Place], None]) -> str:
-    place.record(payments(5))
-    with place.relay() as publish:
+def outbox_crash(system: PaymentSystem, sandbox: Sandbox, worker: Callable[[PaymentSystem], None]) -> str:
+    system.record(payments(5))
+    with system.relay() as publish:
         publish()
-    scene.killed(dying, place)
-    place.consume()
-    return place.outcome(5)
+    sandbox.run_until_killed(worker, system)
+    system.consume()
+    return system.outcome(5)
 
 
-def dying_in_the_handler(place: Place) -> None:
-    place.consume(meanwhile=die_at_unlucky, batch_size=1)
+def crash_in_handler(system: PaymentSystem) -> None:
+    system.consume(before_commit=crash_on_third_payment, batch_size=1)
 
 
-def dying_before_the_ack(place: Place) -> None:
+def crash_before_ack(system: PaymentSystem) -> None:
     applied = 0
 
     def observe(measurement: object) -> None:
@@ -103,27 +103,39 @@ def dying_before_the_ack(place: Place) -> None:
         if isinstance(measurement, Outcomes):  # measured after COMMIT, before XACK
             applied += measurement.counts["applied"]
             if applied == 3:
-                die()
+                crash()
 
-    place.consume(observer=observe, batch_size=1)
-
-
-def die_at_unlucky(name: str) -> None:
-    if name == UNLUCKY:
-        die()
+    system.consume(observer=observe, batch_size=1)
 
 
-EXHIBITS = (
-    Failure(
-        "brpop", "BRPOP, and the worker is killed at its work",
-        naive_brpop, "1 of 5 lost", our_crash_in_the_handler, "all 5 once",
+def crash_on_third_payment(name: str) -> None:
+    if name == CRASH_PAYMENT:
+        crash()
+
+
+SCENARIOS = (
+    Scenario(
+        "brpop",
+        "BRPOP, and the worker is killed before it commits",
+        naive_brpop,
+        "1 of 5 lost",
+        outbox_crash_in_handler,
+        "all 5 once",
     ),
-    Failure(
-        "ack-first", "acknowledged before the commit, killed in between",
-        naive_ack_first, "1 of 5 lost", our_crash_before_the_ack, "all 5 once",
+    Scenario(
+        "ack-first",
+        "acknowledged before the commit, killed in between",
+        naive_ack_first,
+        "1 of 5 lost",
+        outbox_crash_before_ack,
+        "all 5 once",
     ),
-    Failure(
-        "dedup-mark", "marked as seen in Redis before the transaction, killed in between",
-        naive_dedup_mark, "1 of 5 lost", our_crash_in_the_handler, "all 5 once",
+    Scenario(
+        "dedup-mark",
+        "marked as seen in Redis before the transaction, killed in between",
+        naive_dedup_mark,
+        "1 of 5 lost",
+        outbox_crash_in_handler,
+        "all 5 once",
     ),
-)  # fmt: skip
+)

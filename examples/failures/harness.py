@@ -1,4 +1,4 @@
-"""Where the gallery plays: servers and databases of its own, and processes that may be killed."""
+"""Temporary servers, databases and child processes for the scenarios."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from examples.failures.system import EFFECT, WAIT_SECONDS, GalleryError, Place
+from examples.failures.system import EFFECT, WAIT_SECONDS, PaymentSystem, ScenarioError
 from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 
@@ -30,45 +30,45 @@ _TEMPLATE = "failures_template"
 
 
 @dataclass(frozen=True, eq=False)
-class Failure:
-    """One exhibit.
+class Scenario:
+    """A failure, and the two implementations that are exposed to it.
 
     Attributes:
-        name: for ``--only``.
-        title: what happens.
-        naive, ours: make it happen, and return what came of it.
-        naive_expected, ours_expected: what should come of it; by server where servers differ.
+        name: The value for ``--only``.
+        title: A description of the failure.
+        naive, outbox: Functions that inject the failure and return the outcome.
+        naive_expected, outbox_expected: The expected outcome, or a mapping by server with the default under "else".
     """
 
     name: str
     title: str
-    naive: Callable[[Scene], str]
+    naive: Callable[[Sandbox], str]
     naive_expected: str | Mapping[str, str]
-    ours: Callable[[Scene], str]
-    ours_expected: str | Mapping[str, str]
+    outbox: Callable[[Sandbox], str]
+    outbox_expected: str | Mapping[str, str]
 
 
-class Scene:
-    """A database and servers for one way through one failure; gone at the end, and so are the processes."""
+class Sandbox:
+    """The database, servers and processes of one run of a scenario. All are removed afterwards."""
 
     def __init__(self, server: str, program: Path, database_url: str, stack: ExitStack) -> None:
         self.server = server
         self._program, self._database_url, self._stack = program, database_url, stack
 
     def start(self, **settings: str) -> ValkeyServer:
-        """A Redis or Valkey server to be maltreated; settings as in its configuration, with ``_`` for ``-``."""
-        given = {name.replace("_", "-"): value for name, value in settings.items()}
-        given["hz"] = "100"  # looks ten times as often whether it is to stop
-        return self._stack.enter_context(ValkeyServer(program=self._program, settings=given))
+        """Start a Redis or Valkey server. Setting names use ``_`` in place of ``-``."""
+        config = {name.replace("_", "-"): value for name, value in settings.items()}
+        config["hz"] = "100"  # ten times the default, for a faster shutdown
+        return self._stack.enter_context(ValkeyServer(program=self._program, settings=config))
 
-    def at(self, server: ValkeyServer) -> Place:
-        """The database, and this server."""
-        return Place(self._database_url, server.url)
+    def system_on(self, server: ValkeyServer) -> PaymentSystem:
+        """Return a payment system that uses `server`."""
+        return PaymentSystem(self._database_url, server.url)
 
     @cached_property
-    def place(self) -> Place:
-        """The database, and a server that nothing happens to."""
-        return self.at(self.start())
+    def system(self) -> PaymentSystem:
+        """A payment system on a server with default settings."""
+        return self.system_on(self.start())
 
     def run(self, target: Callable[..., None], *arguments: object) -> BaseProcess:
         """Start a process that runs a function."""
@@ -77,46 +77,46 @@ class Scene:
         self._stack.callback(process.kill)
         return process
 
-    def killed(self, target: Callable[..., None], *arguments: object) -> None:
-        """Run a function in a process that must end by SIGKILL, as `die` does it."""
-        ended(self.run(target, *arguments), -signal.SIGKILL)
+    def run_until_killed(self, target: Callable[..., None], *arguments: object) -> None:
+        """Run a function in a child process and verify that SIGKILL terminates it."""
+        expect_exit(self.run(target, *arguments), -signal.SIGKILL)
 
 
 def _run(target: Callable[..., None], *arguments: object) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the gallery, which then ends us
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and kills its children
     target(*arguments)
 
 
-def die() -> None:
-    """End this process as a crash does: nothing is flushed, closed or handed back."""
+def crash() -> None:
+    """Kill this process without any cleanup."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def ended(process: BaseProcess, status: int = 0) -> None:
-    """Wait for the end of a process, and see that it ended as it should."""
+def expect_exit(process: BaseProcess, status: int = 0) -> None:
+    """Wait for a process to exit and verify its status."""
     process.join(WAIT_SECONDS)
     if process.exitcode != status:
-        raise GalleryError(f"{process.name} ended with status {process.exitcode} instead of {status}")
+        raise ScenarioError(f"{process.name} exited with status {process.exitcode} instead of {status}")
 
 
-class Stage:
-    """PostgreSQL with a migrated template database, and the programs to play with."""
+class Harness:
+    """Creates sandboxes from a migrated template database."""
 
     def __init__(self, postgres_url: str) -> None:
         self._postgres_url = postgres_url
         self.programs = redis_servers()
 
     @contextmanager
-    def scene(self, server: str) -> Iterator[Scene]:
-        """A scene on ``valkey9``, ``redis8`` …"""
+    def open_sandbox(self, server: str) -> Iterator[Sandbox]:
+        """Yield a sandbox for a server version, such as ``valkey9`` or ``redis8``."""
         name = f"failures_{secrets.token_hex(4)}"
         with ExitStack() as stack:
             self._administer("CREATE DATABASE {} TEMPLATE {}", name, _TEMPLATE)
             stack.callback(self._administer, "DROP DATABASE {} WITH (FORCE)", name)
-            yield Scene(server, self.programs[server], make_conninfo(self._postgres_url, dbname=name), stack)
+            yield Sandbox(server, self.programs[server], make_conninfo(self._postgres_url, dbname=name), stack)
 
     def prepare(self) -> None:
-        """Make the template."""
+        """Create the template database."""
         self._administer("CREATE DATABASE {}", _TEMPLATE)
         url = make_conninfo(self._postgres_url, dbname=_TEMPLATE)
         schemas.upgrade(url, "outbox")
@@ -130,8 +130,8 @@ class Stage:
 
 
 @contextmanager
-def stage() -> Iterator[Stage]:
-    """Start PostgreSQL: without fsync, and in memory where there is some, since it is Redis that is maltreated here."""
+def open_harness() -> Iterator[Harness]:
+    """Start PostgreSQL without fsync, in memory if possible. No scenario depends on its durability."""
     before, memory = tempfile.tempdir, Path("/dev/shm")
     if memory.is_dir() and os.access(memory, os.W_OK) and shutil.disk_usage(memory).free > 1 << 30:
         tempfile.tempdir = str(memory)
@@ -140,6 +140,6 @@ def stage() -> Iterator[Stage]:
     finally:
         tempfile.tempdir = before
     with postgres:
-        made = Stage(postgres.url)
-        made.prepare()
-        yield made
+        harness = Harness(postgres.url)
+        harness.prepare()
+        yield harness

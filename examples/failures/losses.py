@@ -1,4 +1,4 @@
-"""Redis loses data: it evicts, it is killed, the power fails."""
+"""Redis loses data through eviction, SIGKILL or a power failure."""
 
 from __future__ import annotations
 
@@ -6,120 +6,115 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from examples.failures.system import STREAM, Place, payments, wait_for
-from examples.failures.harness import Failure, Scene
+from examples.failures.harness import Sandbox, Scenario
+from examples.failures.system import STREAM, PaymentSystem, payments, wait_for
 from outbox.embedded import ValkeyServer
-
-# --- eviction: a cache on the same server ---------------------------------------------------------------------------
 
 CACHE = {"maxmemory": "10mb", "maxmemory_policy": "allkeys-lru"}
 
 
-def naive_eviction(scene: Scene) -> str:
-    """A queue is a key like any other to allkeys-lru, and one that nobody reads just now is a good one to evict."""
-    place = scene.at(scene.start(**CACHE))
-    place.add(payments(100))
-    fill_cache(place)
-    empty_cache(place)
-    place.work_through()
-    return place.outcome(100)
+def naive_eviction(sandbox: Sandbox) -> str:
+    """allkeys-lru evicts an idle stream like any other key."""
+    system = sandbox.system_on(sandbox.start(**CACHE))
+    system.add(payments(100))
+    fill_cache(system)
+    empty_cache(system)
+    system.drain()
+    return system.outcome(100)
 
 
-def our_eviction(scene: Scene) -> str:
-    """While the memory is full the relay waits; as soon as there is room it publishes what is gone and not acknowledged."""
-    place = scene.at(scene.start(**CACHE))
-    with place.relay() as publish:
-        place.record(payments(100))
+def outbox_eviction(sandbox: Sandbox) -> str:
+    """Once memory is available, the relay republishes the evicted, unacknowledged events."""
+    system = sandbox.system_on(sandbox.start(**CACHE))
+    with system.relay() as publish:
+        system.record(payments(100))
         publish()
-        fill_cache(place)
-        empty_cache(place)
+        fill_cache(system)
+        empty_cache(system)
         publish()
-    place.consume()
-    return place.outcome(100)
+    system.consume()
+    return system.outcome(100)
 
 
-def fill_cache(place: Place) -> None:
-    """Cache pages until the queue has been evicted."""
+def fill_cache(system: PaymentSystem) -> None:
+    """Write cache entries until the stream is evicted."""
     pages = iter(range(1_000_000))
 
     def evicted() -> bool:
         for page in (next(pages) for _ in range(100)):
-            place.redis.set(f"page:{page}", "x" * 10_000)
-        return not place.redis.exists(STREAM)
+            system.redis.set(f"page:{page}", "x" * 10_000)
+        return not system.redis.exists(STREAM)
 
-    wait_for("the queue is evicted", evicted)
-
-
-def empty_cache(place: Place) -> None:
-    """As if its pages had expired."""
-    place.redis.unlink(*place.redis.scan_iter("page:*", count=1000))
+    wait_for("the stream to be evicted", evicted)
 
 
-# --- SIGKILL and power cut ------------------------------------------------------------------------------------------
+def empty_cache(system: PaymentSystem) -> None:
+    """Delete the cache entries, as if they had expired."""
+    system.redis.unlink(*system.redis.scan_iter("page:*", count=1000))
 
 
-def naive_no_aof(scene: Scene) -> str:
-    """Without an AOF everything is in memory."""
-    server = scene.start()
-    place = scene.at(server)
-    place.add(payments(5000))
+def naive_no_aof(sandbox: Sandbox) -> str:
+    """Without an append-only file (AOF), the stream exists only in memory."""
+    server = sandbox.start()
+    system = sandbox.system_on(server)
+    system.add(payments(5000))
     server.kill()
     server.start()
-    place.work_through()
-    return place.outcome(5000)
+    system.drain()
+    return system.outcome(5000)
 
 
-def our_no_aof(scene: Scene) -> str:
-    """The relay finds no stream, and publishes again what is not acknowledged."""
-    server = scene.start()
-    place = scene.at(server)
-    with place.relay() as publish:
-        place.record(payments(5000))
+def outbox_no_aof(sandbox: Sandbox) -> str:
+    """The relay detects the missing stream and republishes unacknowledged events."""
+    server = sandbox.start()
+    system = sandbox.system_on(server)
+    with system.relay() as publish:
+        system.record(payments(5000))
         publish()
         server.kill()
         server.start()
-        place.must_hold(0)
+        system.expect_length(0)
         publish()
-    place.consume()
-    return place.outcome(5000)
+    system.consume()
+    return system.outcome(5000)
 
 
 EVERYSEC = {"appendonly": "yes", "appendfsync": "everysec"}
 
 
-def naive_power_cut(scene: Scene) -> str:
-    """What came since the last fsync is not on the disk yet. (After a SIGKILL the kernel still has it.)"""
-    server = scene.start(**EVERYSEC)
-    place = scene.at(server)
-    place.add(payments(400))
-    with power_cut(server, place):
-        place.add(payments(100, first=401))
-    place.work_through()
-    return place.outcome(500)
+def naive_power_cut(sandbox: Sandbox) -> str:
+    """A power failure loses the writes since the last fsync. After SIGKILL alone, the kernel would retain them."""
+    server = sandbox.start(**EVERYSEC)
+    system = sandbox.system_on(server)
+    system.add(payments(400))
+    with power_cut(server, system):
+        system.add(payments(100, first=401))
+    system.drain()
+    return system.outcome(500)
 
 
-def our_power_cut(scene: Scene) -> str:
-    """The marker went back with the stream, so the relay knows from where on to publish again."""
-    server = scene.start(**EVERYSEC)
-    place = scene.at(server)
-    with place.relay() as publish:
-        place.record(payments(400))
+def outbox_power_cut(sandbox: Sandbox) -> str:
+    """The publish checkpoint reverts with the stream, and the relay republishes from there."""
+    server = sandbox.start(**EVERYSEC)
+    system = sandbox.system_on(server)
+    with system.relay() as publish:
+        system.record(payments(400))
         publish()
-        with power_cut(server, place):
-            place.record(payments(100, first=401))
+        with power_cut(server, system):
+            system.record(payments(100, first=401))
             publish()
-        place.must_hold(400)
+        system.expect_length(400)
         publish()
-    place.consume()
-    return place.outcome(500)
+    system.consume()
+    return system.outcome(500)
 
 
 @contextmanager
-def power_cut(server: ValkeyServer, place: Place) -> Iterator[None]:
-    """An fsync; then what is done meanwhile; then SIGKILL, and a start with the disk as it was at the fsync."""
-    place.redis.config_set("appendfsync", "always")
-    place.redis.set("synced", 1)  # returns when all that is in the AOF is on the disk
-    place.redis.config_set("appendfsync", "everysec")
+def power_cut(server: ValkeyServer, system: PaymentSystem) -> Iterator[None]:
+    """Simulate a power failure that loses the block's writes, by restarting from an earlier copy of the AOF."""
+    system.redis.config_set("appendfsync", "always")
+    system.redis.set("synced", 1)  # returns once the AOF is flushed to disk
+    system.redis.config_set("appendfsync", "everysec")
     files, disk = server.data_dir / "data" / "appendonlydir", server.data_dir / "disk"
     shutil.copytree(files, disk)
     yield
@@ -129,17 +124,29 @@ def power_cut(server: ValkeyServer, place: Place) -> Iterator[None]:
     server.start()
 
 
-EXHIBITS = (
-    Failure(
-        "eviction", "allkeys-lru, and a cache on the same server fills the memory",
-        naive_eviction, "100 of 100 lost", our_eviction, "all 100 once",
+SCENARIOS = (
+    Scenario(
+        "eviction",
+        "allkeys-lru, and a cache on the same server fills the memory",
+        naive_eviction,
+        "100 of 100 lost",
+        outbox_eviction,
+        "all 100 once",
     ),
-    Failure(
-        "no-aof", "SIGKILL of a server without an AOF",
-        naive_no_aof, "5,000 of 5,000 lost", our_no_aof, "all 5,000 once",
+    Scenario(
+        "no-aof",
+        "SIGKILL of a server without an AOF",
+        naive_no_aof,
+        "5,000 of 5,000 lost",
+        outbox_no_aof,
+        "all 5,000 once",
     ),
-    Failure(
-        "power-cut", "power cut with appendfsync everysec; 100 payments since the last fsync",
-        naive_power_cut, "100 of 500 lost", our_power_cut, "all 500 once",
+    Scenario(
+        "power-cut",
+        "power cut with appendfsync everysec; 100 payments since the last fsync",
+        naive_power_cut,
+        "100 of 500 lost",
+        outbox_power_cut,
+        "all 500 once",
     ),
-)  # fmt: skip
+)

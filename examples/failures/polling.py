@@ -1,23 +1,23 @@
-"""An outbox that is read by its last id. Ids are handed out before the commit, and not everyone commits in their order."""
+"""An outbox polled by ID. IDs are assigned before commit, so rows can become visible out of order."""
 
 from __future__ import annotations
 
+from examples.failures.harness import Sandbox, Scenario
 from examples.failures.system import payments
-from examples.failures.harness import Failure, Scene
 
 EARLY, LATE = payments(2)
 
 
-def naive_last_id(scene: Scene) -> str:
-    """The poller sees id 2, remembers it, and never looks at id 1, which commits later."""
-    place, last = scene.place, 0
-    with place.database() as slow, place.database() as quick:
+def naive_last_id(sandbox: Sandbox) -> str:
+    """The poller advances to ID 2 and never reads ID 1, which commits later."""
+    system, last = sandbox.system, 0
+    with system.database() as slow, system.database() as quick:
         quick.execute("CREATE TABLE naive_outbox (id bigint GENERATED ALWAYS AS IDENTITY, name text NOT NULL)")
 
         def poll() -> None:
             nonlocal last
             rows = quick.execute("SELECT id, name FROM naive_outbox WHERE id > %s ORDER BY id", (last,)).fetchall()
-            place.add(name for _, name in rows)
+            system.add(name for _, name in rows)
             last = max((id for id, _ in rows), default=last)
 
         with slow.transaction():
@@ -25,26 +25,30 @@ def naive_last_id(scene: Scene) -> str:
             quick.execute("INSERT INTO naive_outbox (name) VALUES (%s)", (LATE,))  # id 2
             poll()
         poll()
-    place.work_through()
-    return place.outcome(2)
+    system.drain()
+    return system.outcome(2)
 
 
-def our_windows(scene: Scene) -> str:
-    """The relay asks what has become visible since its last look, whatever the ids are."""
-    place = scene.place
-    with place.relay() as publish:
-        with place.database() as slow, slow.transaction():
-            place.record([EARLY], slow)
-            place.record([LATE])
+def outbox_windows(sandbox: Sandbox) -> str:
+    """The relay reads the rows that became visible since its previous poll, regardless of their IDs."""
+    system = sandbox.system
+    with system.relay() as publish:
+        with system.database() as slow, slow.transaction():
+            system.record([EARLY], slow)
+            system.record([LATE])
             publish()
         publish()
-    place.consume()
-    return place.outcome(2)
+    system.consume()
+    return system.outcome(2)
 
 
-EXHIBITS = (
-    Failure(
-        "last-id", "an outbox polled by its last id; ids 1 and 2 commit in the order 2, 1",
-        naive_last_id, "1 of 2 lost", our_windows, "all 2 once",
+SCENARIOS = (
+    Scenario(
+        "last-id",
+        "an outbox polled by its last id; ids 1 and 2 commit in the order 2, 1",
+        naive_last_id,
+        "1 of 2 lost",
+        outbox_windows,
+        "all 2 once",
     ),
-)  # fmt: skip
+)

@@ -1,4 +1,4 @@
-"""Runs the exhibits on every server there is, and prints one table: what is expected beside what happened."""
+"""Run the scenarios on each available server and print the expected and actual outcomes."""
 
 from __future__ import annotations
 
@@ -16,105 +16,110 @@ import psycopg
 import redis
 
 from examples.failures import crashes, failover, losses, polling, slow, trims
-from examples.failures.system import GalleryError
-from examples.failures.harness import Failure, Stage, stage
+from examples.failures.harness import Harness, Scenario, open_harness
+from examples.failures.system import ScenarioError
 from outbox.embedded import EmbeddedServerError, redis_servers
 from outbox.errors import OutboxError
 
-EXHIBITS: tuple[Failure, ...] = tuple(
-    exhibit for theme in (crashes, slow, losses, failover, trims, polling) for exhibit in theme.EXHIBITS
+SCENARIOS: tuple[Scenario, ...] = tuple(
+    scenario for module in (crashes, slow, losses, failover, trims, polling) for scenario in module.SCENARIOS
 )
 
 
 @dataclass(frozen=True)
 class Row:
-    """What came of one exhibit on one server, or on several alike."""
+    """The expected and actual outcomes of a scenario."""
 
     naive_expected: str
     naive: str
-    ours_expected: str
-    ours: str
+    outbox_expected: str
+    outbox: str
 
     @property
-    def right(self) -> bool:
-        """Whether it is as expected."""
-        return (self.naive, self.ours) == (self.naive_expected, self.ours_expected)
+    def passed(self) -> bool:
+        """Whether both outcomes match the expected ones."""
+        return (self.naive, self.outbox) == (self.naive_expected, self.outbox_expected)
 
 
-def show(place: Stage, exhibit: Failure, server: str) -> Row:
-    """Run an exhibit, both ways, on one server."""
-    with place.scene(server) as scene:
-        naive = exhibit.naive(scene)
-    with place.scene(server) as scene:
-        ours = exhibit.ours(scene)
-    return Row(_on(server, exhibit.naive_expected), naive, _on(server, exhibit.ours_expected), ours)
+def run_scenario(harness: Harness, scenario: Scenario, server: str) -> Row:
+    """Run both implementations of a scenario on one server."""
+    with harness.open_sandbox(server) as sandbox:
+        naive = scenario.naive(sandbox)
+    with harness.open_sandbox(server) as sandbox:
+        outbox = scenario.outbox(sandbox)
+    return Row(
+        _expected_on(server, scenario.naive_expected), naive, _expected_on(server, scenario.outbox_expected), outbox
+    )
 
 
-def _on(server: str, expected: str | Mapping[str, str]) -> str:
+def _expected_on(server: str, expected: str | Mapping[str, str]) -> str:
     return expected if isinstance(expected, str) else expected.get(server, expected["else"])
 
-
-# --- the table -------------------------------------------------------------------------------------------------------
 
 _LINE = "  {:<14}  {:<19}  {:<19}  {:<14}  {:<14}  {}"
 
 
-def table(shown: Mapping[str, Mapping[str, Row]], titles: Mapping[str, str]) -> Iterator[str]:
-    """The lines of the table; servers with the same figures share one."""
-    yield _LINE.format("", "THE NAIVE WAY", "", "OURS", "", "")
-    yield _LINE.format("on", "expected", "actual", "expected", "actual", "")
-    for name, rows in shown.items():
+def table(results: Mapping[str, Mapping[str, Row]], titles: Mapping[str, str]) -> Iterator[str]:
+    """Yield the lines of the result table. Servers with equal results share a row."""
+    yield _LINE.format("", "NAIVE", "", "THIS LIBRARY", "", "")
+    yield _LINE.format("server", "expected", "actual", "expected", "actual", "")
+    for name, rows in results.items():
         yield f"{name}: {titles[name]}"
         for row in dict.fromkeys(rows.values()):
-            alike = [server for server, some in rows.items() if some == row]
-            servers = " ".join(alike) if len(alike) < 3 else f"all {len(alike)} servers"
-            verdict = "ok" if row.right else "DIFFERS"
-            yield _LINE.format(servers, row.naive_expected, row.naive, row.ours_expected, row.ours, verdict)
+            matching = [server for server, result in rows.items() if result == row]
+            servers = " ".join(matching) if len(matching) < 3 else f"all {len(matching)} servers"
+            verdict = "ok" if row.passed else "DIFFERS"
+            yield _LINE.format(servers, row.naive_expected, row.naive, row.outbox_expected, row.outbox, verdict)
 
 
-# --- running it ------------------------------------------------------------------------------------------------------
-
-
-def run(exhibits: Sequence[Failure], servers: Sequence[str] = ()) -> int:
-    """Run exhibits on these servers, or on all; returns the exit status: 0 if everything was as expected."""
+def run(scenarios: Sequence[Scenario], servers: Sequence[str] = ()) -> int:
+    """Run the scenarios on `servers` (default: all). Return exit status 0 if all outcomes match."""
     started = time.monotonic()
-    shown: dict[str, dict[str, Row]] = {exhibit.name: {} for exhibit in exhibits}
-    with stage() as place:
-        for exhibit in exhibits:
-            for server in servers or place.programs:
+    results: dict[str, dict[str, Row]] = {scenario.name: {} for scenario in scenarios}
+    with open_harness() as harness:
+        for scenario in scenarios:
+            for server in servers or harness.programs:
                 began = time.monotonic()
-                shown[exhibit.name][server] = show(place, exhibit, server)
-                print(f"{exhibit.name} on {server}: {time.monotonic() - began:.1f} s", file=sys.stderr, flush=True)
-    print("\n".join(line.rstrip() for line in table(shown, {exhibit.name: exhibit.title for exhibit in exhibits})))
-    rows = [row for some in shown.values() for row in some.values()]
-    wrong = sum(not row.right for row in rows)
-    print(f"\n{wrong} of {len(rows)} differ." if wrong or not rows else f"\nAll {len(rows)} are as expected.")
-    print(f"Took {time.monotonic() - started:.0f} s.", flush=True)
-    return int(wrong > 0 or not rows)
-
-
-def main(arguments: Sequence[str] | None = None, exhibits: Sequence[Failure] = EXHIBITS) -> int:
-    """Entry point; returns the exit status: 0 if every figure was as expected, 1 if not, 2 if it could not run."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.failures", description="The classic ways to lose or repeat work, and ours beside them."
+                results[scenario.name][server] = run_scenario(harness, scenario, server)
+                print(f"{scenario.name} on {server}: {time.monotonic() - began:.1f} s", file=sys.stderr, flush=True)
+    print(
+        "\n".join(line.rstrip() for line in table(results, {scenario.name: scenario.title for scenario in scenarios}))
     )
-    names = [exhibit.name for exhibit in exhibits]
-    parser.add_argument("--only", action="append", choices=names, metavar="NAME", help=f"of: {', '.join(names)}")
-    parser.add_argument("--server", action="append", choices=sorted(redis_servers()), help="default: all there are")
-    given = parser.parse_args(arguments)
-    signal.signal(signal.SIGTERM, _terminated)
+    rows = [row for result in results.values() for row in result.values()]
+    failed = sum(not row.passed for row in rows)
+    print(
+        f"\n{failed} of {len(rows)} results differ."
+        if failed or not rows
+        else f"\nAll {len(rows)} results are as expected."
+    )
+    print(f"Took {time.monotonic() - started:.0f} s.", flush=True)
+    return int(failed > 0 or not rows)
+
+
+def main(arguments: Sequence[str] | None = None, scenarios: Sequence[Scenario] = SCENARIOS) -> int:
+    """Run the command. Return 0 if all outcomes match, 1 if any differs, and 2 if a scenario could not run."""
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.failures", description="Compare common failures with and without this library."
+    )
+    names = [scenario.name for scenario in scenarios]
+    parser.add_argument("--only", action="append", choices=names, metavar="NAME", help=f"one of: {', '.join(names)}")
+    parser.add_argument("--server", action="append", choices=sorted(redis_servers()), help="default: all available")
+    options = parser.parse_args(arguments)
+    signal.signal(signal.SIGTERM, _exit_on_sigterm)
     for name in [name for name in os.environ if name.startswith(("OUTBOX_", "CONSUMER_"))]:
-        del os.environ[name]  # settings of another installation, not of ours
-    logging.basicConfig(format="  (the product's log) %(message)s")
+        del os.environ[name]  # inherited settings would change the outcomes
+    logging.basicConfig(format="  (library log) %(message)s")
     try:
-        return run([exhibit for exhibit in exhibits if exhibit.name in (given.only or names)], given.server or ())
+        return run(
+            [scenario for scenario in scenarios if scenario.name in (options.only or names)], options.server or ()
+        )
     except KeyboardInterrupt:
-        print("\nStopped; nothing is left behind.", file=sys.stderr)
+        print("\nInterrupted. Temporary processes and data were removed.", file=sys.stderr)
         return 130
-    except (GalleryError, OutboxError, EmbeddedServerError, psycopg.Error, redis.RedisError) as error:
-        print(f"\nThe gallery could not run: {error}", file=sys.stderr)
+    except (ScenarioError, OutboxError, EmbeddedServerError, psycopg.Error, redis.RedisError) as error:
+        print(f"\nThe scenarios could not run: {error}", file=sys.stderr)
         return 2
 
 
-def _terminated(_signal: int, _frame: object) -> NoReturn:
-    raise SystemExit(143)  # so that everything is cleaned up on the way out
+def _exit_on_sigterm(_signal: int, _frame: object) -> NoReturn:
+    raise SystemExit(143)  # unwind the stack so that cleanup runs

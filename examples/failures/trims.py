@@ -1,4 +1,4 @@
-"""Somebody trims the stream, and what the servers' own figures say afterwards."""
+"""Stream trimming, and the consumer lag that servers report afterwards."""
 
 from __future__ import annotations
 
@@ -6,138 +6,149 @@ from collections.abc import Callable
 
 import redis
 
-from examples.failures.system import GROUP, STREAM, Place, payments
-from examples.failures.harness import Failure, Scene, die
+from examples.failures.harness import Sandbox, Scenario, crash
+from examples.failures.system import GROUP, STREAM, PaymentSystem, payments
 from outbox.operations import status
 
-# --- 1,006 payments, of which 3 are handled when the consumers go down ------------------------------------------------
+# Of 1,006 payments, 3 are handled before the consumers go down.
 
-BEFORE, MEANWHILE = payments(3), payments(1003, first=4)
-
-
-def naive_maxlen(scene: Scene) -> str:
-    """XADD … MAXLEN = 100 keeps the newest 100, read or not."""
-    place = scene.place
-    down_after_three(place, maxlen=100, approximate=False)
-    place.work_through()
-    return place.outcome(1006)
+BEFORE_OUTAGE, DURING_OUTAGE = payments(3), payments(1003, first=4)
 
 
-def down_after_three(place: Place, **options: object) -> None:
-    place.add(BEFORE, **options)
-    place.work_through()
-    place.add(MEANWHILE, **options)
+def naive_maxlen(sandbox: Sandbox) -> str:
+    """XADD with MAXLEN = 100 retains the newest 100 entries, even if older ones are unread."""
+    system = sandbox.system
+    naive_backlog(system, maxlen=100, approximate=False)
+    system.drain()
+    return system.outcome(1006)
 
 
-def our_trimming(scene: Scene) -> str:
-    """The relay trims what every group has acknowledged, and nothing else; here in every round."""
-    place = scene.place
-    with place.relay(stream_keep_seconds=0) as publish:
-        our_down_after_three(place, publish)
-        place.consume()
-    return place.outcome(1006)
+def naive_backlog(system: PaymentSystem, **options: object) -> None:
+    system.add(BEFORE_OUTAGE, **options)
+    system.drain()
+    system.add(DURING_OUTAGE, **options)
 
 
-def our_down_after_three(place: Place, publish: Callable[[], None]) -> None:
-    place.record(BEFORE)
+def outbox_trimming(sandbox: Sandbox) -> str:
+    """The relay trims only entries that every group has acknowledged."""
+    system = sandbox.system
+    with system.relay(stream_keep_seconds=0) as publish:
+        outbox_backlog(system, publish)
+        system.consume()
+    return system.outcome(1006)
+
+
+def outbox_backlog(system: PaymentSystem, publish: Callable[[], None]) -> None:
+    system.record(BEFORE_OUTAGE)
     publish()
-    place.consume()
-    place.record(MEANWHILE)
+    system.consume()
+    system.record(DURING_OUTAGE)
     publish()
 
 
-def naive_lag(scene: Scene) -> str:
-    """How far behind is the group? The server says so in XINFO GROUPS; but 1,003 payments have not been handled."""
+def naive_lag(sandbox: Sandbox) -> str:
+    """Return the lag that XINFO GROUPS reports after trimming. The true backlog is 1,003 payments."""
     lags = []
     for trim in (by_xtrim, by_xdel):
-        place = scene.at(scene.start())
-        down_after_three(place)
-        trim(place)
-        lags.append(place.redis.xinfo_groups(STREAM)[0]["lag"])
+        system = sandbox.system_on(sandbox.start())
+        naive_backlog(system)
+        trim(system)
+        lags.append(system.redis.xinfo_groups(STREAM)[0]["lag"])
     return "{} / {}".format(*("null" if lag is None else f"{lag:,}" for lag in lags))
 
 
-def our_lag(scene: Scene) -> str:
-    """Sealed batches are counted in PostgreSQL, so what is not acknowledged is known whatever became of the stream."""
+def outbox_lag(sandbox: Sandbox) -> str:
+    """The backlog is counted from sealed batches in PostgreSQL, so trimming does not affect it."""
     lags = []
-    place = scene.place
-    with place.relay() as publish:
-        our_down_after_three(place, publish)
+    system = sandbox.system
+    with system.relay() as publish:
+        outbox_backlog(system, publish)
         for trim in (by_xtrim, by_xdel):
-            trim(place)
-            lags.append(f"{unacknowledged(place):,}")
-            publish()  # what was taken is published again
+            trim(system)
+            lags.append(f"{unacknowledged(system):,}")
+            publish()  # republishes the deleted entries
     return " / ".join(lags)
 
 
-def unacknowledged(place: Place) -> int:
-    """As `outbox status` says."""
-    (stream,) = status(place.relay_settings()).streams
+def unacknowledged(system: PaymentSystem) -> int:
+    """Return the backlog that `outbox status` reports."""
+    (stream,) = status(system.relay_settings()).streams
     (group,) = stream.groups
     return group.unacknowledged
 
 
-def by_xtrim(place: Place) -> None:
-    """Keep the newest 100."""
-    place.redis.xtrim(STREAM, maxlen=100, approximate=False)
+def by_xtrim(system: PaymentSystem) -> None:
+    """Trim the stream to its newest 100 entries."""
+    system.redis.xtrim(STREAM, maxlen=100, approximate=False)
 
 
-def by_xdel(place: Place) -> None:
-    """Delete 903 in the middle, which nobody has read."""
-    place.redis.xdel(STREAM, *[entry for entry, _ in place.redis.xrange(STREAM, count=956)][53:])
+def by_xdel(system: PaymentSystem) -> None:
+    """Delete 903 unread entries from the middle of the stream."""
+    system.redis.xdel(STREAM, *[entry for entry, _ in system.redis.xrange(STREAM, count=956)][53:])
 
 
-# --- 10 payments, of which 6 are acknowledged and 4 still with a worker ----------------------------------------------
+def naive_acked(sandbox: Sandbox) -> str:
+    """Trimming up to the group's read position also deletes pending entries.
 
-
-def naive_acked(scene: Scene) -> str:
-    """Only Redis, from 8.2 on, knows XTRIM … ACKED (and XACKDEL), which spares what some group has not acknowledged.
-    Without it one trims up to what the group has read, and so what its workers still have."""
-    place = scene.place
-    place.make_group()
-    place.add(payments(10))
-    done, left = place.read(6), place.read(4)
-    place.apply(done.values())
-    place.redis.xack(STREAM, GROUP, *done)
-    how = "ACKED: "
+    XTRIM ACKED and XACKDEL preserve them, but require Redis 8.2 or later.
+    """
+    system = sandbox.system
+    system.create_group()
+    system.add(payments(10))
+    done, left = system.read(6), system.read(4)
+    system.apply(done.values())
+    system.redis.xack(STREAM, GROUP, *done)
+    label = "ACKED: "
     try:
-        place.redis.execute_command("XTRIM", STREAM, "MAXLEN", "=", 0, "ACKED")
+        system.redis.execute_command("XTRIM", STREAM, "MAXLEN", "=", 0, "ACKED")
     except redis.ResponseError:  # Valkey, and older Redis
-        how = ""
-        place.redis.xtrim(STREAM, minid=list(left)[-1], approximate=False)
-    taken = place.redis.xclaim(STREAM, GROUP, "w2", min_idle_time=0, message_ids=list(left))
-    place.apply(fields["name"] for _, fields in taken if fields)
-    return how + place.outcome(10)
+        label = ""
+        system.redis.xtrim(STREAM, minid=list(left)[-1], approximate=False)
+    claimed = system.redis.xclaim(STREAM, GROUP, "w2", min_idle_time=0, message_ids=list(left))
+    system.apply(fields["name"] for _, fields in claimed if fields)
+    return label + system.outcome(10)
 
 
-def our_minid(scene: Scene) -> str:
-    """The relay computes what is acknowledged by itself, and says XTRIM MINID, which all servers know."""
-    place = scene.place
-    place.record(payments(10))
-    with place.relay(stream_keep_seconds=0) as publish:
+def outbox_minid(sandbox: Sandbox) -> str:
+    """The relay computes the acknowledged position and uses XTRIM MINID, which all servers support."""
+    system = sandbox.system
+    system.record(payments(10))
+    with system.relay(stream_keep_seconds=0) as publish:
         publish()
-        scene.killed(dying_at_the_seventh, place)
+        sandbox.run_until_killed(crash_on_seventh_payment, system)
         publish()
-        left = place.redis.xlen(STREAM)
-    place.consume()
-    return place.outcome(10) if left == 4 else f"{left} left"
+        left = system.redis.xlen(STREAM)
+    system.consume()
+    return system.outcome(10) if left == 4 else f"{left} left"
 
 
-def dying_at_the_seventh(place: Place) -> None:
-    place.consume(meanwhile=lambda name: die() if name == "payment-7" else None, batch_size=1)
+def crash_on_seventh_payment(system: PaymentSystem) -> None:
+    system.consume(before_commit=lambda name: crash() if name == "payment-7" else None, batch_size=1)
 
 
-EXHIBITS = (
-    Failure(
-        "maxlen", "XADD MAXLEN = 100, and 1,003 payments while the consumers are down",
-        naive_maxlen, "903 of 1,006 lost", our_trimming, "all 1,006 once",
+SCENARIOS = (
+    Scenario(
+        "maxlen",
+        "XADD MAXLEN = 100, and 1,003 payments while the consumers are down",
+        naive_maxlen,
+        "903 of 1,006 lost",
+        outbox_trimming,
+        "all 1,006 once",
     ),
-    Failure(
-        "acked", "trimming the 6 of 10 that are acknowledged: Redis 8.2 has XTRIM ACKED, Valkey has not",
-        naive_acked, {"redis8": "ACKED: all 10 once", "else": "3 of 10 lost"}, our_minid, "all 10 once",
+    Scenario(
+        "acked",
+        "trimming with 6 of 10 entries acknowledged; XTRIM ACKED requires Redis 8.2",
+        naive_acked,
+        {"redis8": "ACKED: all 10 once", "else": "3 of 10 lost"},
+        outbox_minid,
+        "all 10 once",
     ),
-    Failure(
-        "lag", "how far the group is behind (1,003) after XTRIM / XDEL of 903 that it has not read",
-        naive_lag, {"redis8": "100 / null", "else": "1,003 / null"}, our_lag, "1,003 / 1,003",
+    Scenario(
+        "lag",
+        "reported lag for a backlog of 1,003, after XTRIM / XDEL of 903 unread entries",
+        naive_lag,
+        {"redis8": "100 / null", "else": "1,003 / null"},
+        outbox_lag,
+        "1,003 / 1,003",
     ),
-)  # fmt: skip
+)

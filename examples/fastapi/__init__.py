@@ -1,1 +1,1 @@
-"""`consumer.first_time` in a web service: an Idempotency-Key header, a webhook that is repeated, a job of two schedulers."""
+"""Deduplicating requests, webhooks and scheduled jobs with `consumer.first_time`."""

@@ -1,10 +1,9 @@
-"""A wallet service in which what comes twice is done once.
+"""A wallet service with idempotent requests, webhooks and scheduled jobs.
 
-    uvicorn examples.fastapi.app:app             the service
-    python -m examples.fastapi.app 2026-07       the fee of a month, as any number of schedulers may start it
+    uvicorn examples.fastapi.app:app             run the service
+    python -m examples.fastapi.app 2026-07       charge a month's fee; safe to run concurrently
 
-The tables are made by `create_tables`; yours come by migrations. Every transaction is one ``with Session.begin()`` in the function that
-does the work, not a dependency with ``yield``: what ends there may end after the answer was sent.
+Each endpoint opens its own transaction, because a ``yield`` dependency may commit after the response has been sent.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ app = FastAPI()
 
 
 class Base(DeclarativeBase):
-    """Of the service's tables."""
+    """Base class of the service's models."""
 
 
 class Wallet(Base):
@@ -44,8 +43,8 @@ class Wallet(Base):
     version: Mapped[int]
 
 
-class Answer(Base):
-    """What a request was answered, to be given again. Keep a row for as long as the ledger remembers its key, or longer."""
+class StoredResponse(Base):
+    """A response stored for replay. Retain it at least as long as the ledger retains its key."""
 
     __tablename__ = "fastapi_answers"
     key: Mapped[str] = mapped_column(primary_key=True)
@@ -54,13 +53,13 @@ class Answer(Base):
 
 
 class TopUp(BaseModel):
-    """What a client sends."""
+    """The body of a top-up request."""
 
     amount_halala: int = Field(gt=0, le=1_000_000_00)
 
 
 class Payment(BaseModel):
-    """What the payment provider sends. See to its signature, too."""
+    """The body of a payment webhook. A real service must also verify its signature."""
 
     id: str
     wallet_id: str
@@ -69,24 +68,24 @@ class Payment(BaseModel):
 
 @app.post("/wallets/{wallet_id}/top-ups", status_code=201)
 def top_up(
-    wallet_id: str, wanted: TopUp, idempotency_key: Annotated[str, Header(min_length=1, max_length=200)]
+    wallet_id: str, request: TopUp, idempotency_key: Annotated[str, Header(min_length=1, max_length=200)]
 ) -> JSONResponse:
-    """Add to a wallet; a request with the same Idempotency-Key gets the first one's answer, also while that still runs."""
-    key = f"{wallet_id}/{idempotency_key}"  # what clients choose counts for their wallet alone, whose id has no slash
+    """Credit a wallet. Repeated or concurrent requests with one Idempotency-Key receive the same response."""
+    key = f"{wallet_id}/{idempotency_key}"  # scope the key to the wallet, whose ID cannot contain a slash
     with Session.begin() as session:
         if not first_time(session, "top-ups", key):
-            before = session.get_one(Answer, key)
-            if before.amount_halala != wanted.amount_halala:
-                raise HTTPException(422, "this Idempotency-Key came with another amount before")
-            return JSONResponse(before.body, 201, {"Idempotency-Replayed": "true"})
-        body = {"wallet_id": wallet_id, "balance_halala": _add(session, wallet_id, wanted.amount_halala)}
-        session.merge(Answer(key=key, amount_halala=wanted.amount_halala, body=body))
+            stored = session.get_one(StoredResponse, key)
+            if stored.amount_halala != request.amount_halala:
+                raise HTTPException(422, "this Idempotency-Key was already used with a different amount")
+            return JSONResponse(stored.body, 201, {"Idempotency-Replayed": "true"})
+        body = {"wallet_id": wallet_id, "balance_halala": _add(session, wallet_id, request.amount_halala)}
+        session.merge(StoredResponse(key=key, amount_halala=request.amount_halala, body=body))
     return JSONResponse(body, 201)  # committed
 
 
 @app.post("/webhooks/payments", status_code=204)
 def payment(received: Payment) -> Response:
-    """A payment has arrived. Any error makes the provider send it again; so does an answer that is lost."""
+    """Credit a payment once. The provider retries after an error or a lost response."""
     with Session.begin() as session:
         if first_time(session, "payment-webhooks", received.id):
             _add(session, received.wallet_id, received.amount_halala)
@@ -94,24 +93,24 @@ def payment(received: Payment) -> Response:
 
 
 def charge_fee(month: str) -> int:
-    """Take the month's fee from every wallet that has it; returns from how many. Once a month, whoever starts it."""
+    """Charge each wallet with sufficient funds, once per month. Return the number of wallets charged."""
     with Session.begin() as session:
         if not first_time(session, "monthly-fee", month):
             return 0
-        taken = update(Wallet).where(Wallet.balance_halala >= FEE_HALALA).returning(Wallet.id, Wallet.version)
+        statement = update(Wallet).where(Wallet.balance_halala >= FEE_HALALA).returning(Wallet.id, Wallet.version)
         charged = session.execute(
-            taken.values(balance_halala=Wallet.balance_halala - FEE_HALALA, version=Wallet.version + 1)
+            statement.values(balance_halala=Wallet.balance_halala - FEE_HALALA, version=Wallet.version + 1)
         ).all()
-        for some in (charged[n : n + 1000] for n in range(0, len(charged), 1000)):
-            record(session, *(_changed(wallet_id, version, -FEE_HALALA) for wallet_id, version in some))
+        for chunk in (charged[n : n + 1000] for n in range(0, len(charged), 1000)):
+            record(session, *(_changed(wallet_id, version, -FEE_HALALA) for wallet_id, version in chunk))
         return len(charged)
 
 
 def _add(session: Transaction, wallet_id: str, amount_halala: int) -> int:
-    """Open the wallet or add to it; returns the balance."""
-    opened = insert(Wallet).values(id=wallet_id, balance_halala=amount_halala, version=1)
+    """Credit the wallet, creating it if necessary, and return the new balance."""
+    statement = insert(Wallet).values(id=wallet_id, balance_halala=amount_halala, version=1)
     added = {"balance_halala": Wallet.balance_halala + amount_halala, "version": Wallet.version + 1}
-    upsert = opened.on_conflict_do_update(index_elements=[Wallet.id], set_=added)
+    upsert = statement.on_conflict_do_update(index_elements=[Wallet.id], set_=added)
     balance, version = session.execute(upsert.returning(Wallet.balance_halala, Wallet.version)).one()
     record(session, _changed(wallet_id, version, amount_halala))
     return int(balance)
@@ -123,13 +122,13 @@ def _changed(wallet_id: str, version: int, amount_halala: int) -> Event:
 
 
 @app.exception_handler(InvalidKey)
-def refuse_key(_request: Request, error: InvalidKey) -> JSONResponse:
-    """A key that nobody can keep is the caller's mistake."""
+def reject_invalid_key(_request: Request, error: InvalidKey) -> JSONResponse:
+    """Report an invalid key as a client error."""
     return JSONResponse({"detail": str(error)}, 400)
 
 
 def create_tables() -> None:
-    """Make the tables of the service, where they are not there."""
+    """Create missing tables. A real application would use migrations."""
     Base.metadata.create_all(engine)
 
 

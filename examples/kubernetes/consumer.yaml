@@ -4,7 +4,7 @@ metadata:
   name: outbox-consumer
   labels: {app.kubernetes.io/name: outbox-consumer, app.kubernetes.io/part-of: outbox}
 spec:
-  replicas: 2 # as many as you like: they share the events
+  replicas: 2 # scale as needed; replicas share the events
   selector:
     matchLabels: {app.kubernetes.io/name: outbox-consumer}
   template:
@@ -12,7 +12,7 @@ spec:
       labels: {app.kubernetes.io/name: outbox-consumer, app.kubernetes.io/part-of: outbox}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464", prometheus.io/path: /metrics}
     spec:
-      terminationGracePeriodSeconds: 30 # CONSUMER_DRAIN_SECONDS, and five more at least
+      terminationGracePeriodSeconds: 30 # at least CONSUMER_DRAIN_SECONDS + 5
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
@@ -24,22 +24,22 @@ spec:
       containers:
         - name: outbox-consumer
           image: outbox-consumer
-          command: [consumer, run, "examples.wallet.handlers:wallet"] # yours: myapp.handlers:wallet
+          command: [consumer, run, "examples.wallet.handlers:wallet"] # replace with your consumer
           env:
             - {name: DATABASE_URL_FILE, value: /run/secrets/outbox/database-url}
             - {name: REDIS_URL_FILE, value: /run/secrets/outbox/redis-url}
-            - {name: CONSUMER_HTTP_HOST, value: 0.0.0.0} # the kubelet asks from outside of the pod
+            - {name: CONSUMER_HTTP_HOST, value: 0.0.0.0} # the kubelet probes from outside the pod
             - {name: CONSUMER_HTTP_PORT, value: "9464"}
             - {name: CONSUMER_LOG_FORMAT, value: json}
             - {name: CONSUMER_DRAIN_SECONDS, value: "20"}
           ports:
             - {name: http, containerPort: 9464}
-          livenessProbe: # fails when the work stands still, not while PostgreSQL or Redis is away
+          livenessProbe: # fails on a stalled loop, but not while PostgreSQL or Redis is unavailable
             httpGet: {path: /livez, port: http}
             periodSeconds: 10
             timeoutSeconds: 2
             failureThreshold: 3
-          readinessProbe: # so that a rollout waits until the new ones work
+          readinessProbe: # makes a rollout wait until the new pods are ready
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 2

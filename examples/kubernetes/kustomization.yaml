@@ -4,5 +4,5 @@ kind: Kustomization
 resources: [migrate.yaml, relay.yaml, consumer.yaml, network.yaml]
 images:
   - name: outbox-consumer
-    newName: registry.example.com/shop # an image of yours that has this package, and your handlers
+    newName: registry.example.com/shop # your image, containing this package and your handlers
     newTag: "1.0"

@@ -1,4 +1,4 @@
-# Makes the tables, or brings them to the version of the image. A Job cannot be changed, so delete the last one before you apply it again.
+# Creates or upgrades the tables. Jobs are immutable, so delete the previous Job before applying this again.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,4 +1,5 @@
-# Nobody but Prometheus reaches the pods (the kubelet always does). Needs a network plugin that knows policies.
+# Allows ingress only from the monitoring namespace; kubelet probes are unaffected.
+# Requires a network plugin that enforces NetworkPolicy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -4,7 +4,7 @@ metadata:
   name: outbox-relay
   labels: {app.kubernetes.io/name: outbox-relay, app.kubernetes.io/part-of: outbox}
 spec:
-  replicas: 2 # one publishes, the other takes over within about a second; more are of no use
+  replicas: 2 # one active relay and a standby that takes over in about a second; more add no throughput
   selector:
     matchLabels: {app.kubernetes.io/name: outbox-relay}
   template:
@@ -28,17 +28,17 @@ spec:
           env:
             - {name: DATABASE_URL_FILE, value: /run/secrets/outbox/database-url}
             - {name: REDIS_URL_FILE, value: /run/secrets/outbox/redis-url}
-            - {name: OUTBOX_HTTP_HOST, value: 0.0.0.0} # the kubelet asks from outside of the pod
+            - {name: OUTBOX_HTTP_HOST, value: 0.0.0.0} # the kubelet probes from outside the pod
             - {name: OUTBOX_HTTP_PORT, value: "9464"}
             - {name: OUTBOX_LOG_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 9464}
-          livenessProbe: # fails when the work stands still, not while PostgreSQL or Redis is away
+          livenessProbe: # fails on a stalled loop, but not while PostgreSQL or Redis is unavailable
             httpGet: {path: /livez, port: http}
             periodSeconds: 10
             timeoutSeconds: 2
             failureThreshold: 3
-          readinessProbe: # so that a rollout waits until the new ones work
+          readinessProbe: # makes a rollout wait until the new pods are ready
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 2

@@ -1,13 +1,13 @@
-"""The wallet demo: payments that are repeated, killed half-way, rolled back and delivered late.
+"""The wallet demo: duplicate, interrupted, rolled-back and late events.
 
-Read in this order:
+Suggested reading order:
 
-* `models`     the tables of a payment service and of a wallet
-* `service`    the producer: business row and event in one transaction
-* `handlers`   the consumer: each event takes effect exactly once
-* `naive`      three consumers without a ledger: what NOT to do, and why
-* `processes`  the processes of the demo, and where each one is made to die
-* `demo`       the story, step by step, with what is expected beside what happened
+* `models`     tables of the payment service and the wallet service
+* `service`    the producer, which commits a business row and its event together
+* `handlers`   the consumer, which applies each event exactly once
+* `naive`      three incorrect consumers without a ledger (deduplication table)
+* `processes`  child processes and their crash points
+* `demo`       the scenarios and their expected results
 
-Run it with ``make demo`` or ``python -m examples.wallet``.
+`sandbox` isolates each scenario and `report` prints the results. Run ``make demo`` or ``python -m examples.wallet``.
 """

@@ -1,7 +1,7 @@
 """The consumer: ``consumer run examples.wallet.handlers:wallet``.
 
-A handler's changes and the note that its event is done (the ledger row) are one transaction. So a handler needs no
-thought about repeats: an event that comes again is recognised before the handler is called.
+A handler's changes commit together with the event's ledger row. Duplicates are skipped before the handler is called,
+so handlers need not be idempotent.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ __all__ = ["create_tables", "wallet"]
 wallet = Consumer("wallet", topics=["payments", "customers"])
 
 
-@wallet.on("payment.received", order=Order.ANY)  # a delta: every event once, in any order
+@wallet.on("payment.received", order=Order.ANY)  # a delta: apply each event once, in any order
 def credit(event: Envelope, session: Session) -> None:
-    """Add the amount to the wallet, which is opened by its first payment."""
-    make_tables_once(session)
+    """Credit the wallet, creating it on its first payment."""
+    ensure_tables(session)
     amount = event.payload["amount_halala"]
-    opened = insert(Wallet).values(id=event.key, balance_halala=amount)
+    statement = insert(Wallet).values(id=event.key, balance_halala=amount)
     session.execute(
-        opened.on_conflict_do_update(
+        statement.on_conflict_do_update(
             index_elements=[Wallet.id], set_={"balance_halala": Wallet.balance_halala + amount}
         )
     )
 
 
-@wallet.on("customer.moved", order=Order.LATEST)  # a state: skipped when not newer than what was applied
+@wallet.on("customer.moved", order=Order.LATEST)  # a snapshot: skip it unless its version is newer
 def move(event: Envelope, session: Session) -> None:
-    """Keep the newest city."""
-    make_tables_once(session)
+    """Store the customer's latest city."""
+    ensure_tables(session)
     city = event.payload["city"]
-    known = insert(Address).values(customer_id=event.key, city=city)
-    session.execute(known.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city}))
+    statement = insert(Address).values(customer_id=event.key, city=city)
+    session.execute(statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city}))
 
 
 _prepared: set[Engine] = set()
 
 
-def make_tables_once(session: Session) -> None:
-    """Make the demo's tables before the first event, so that it runs on an empty database. Yours come by migrations."""
+def ensure_tables(session: Session) -> None:
+    """Create the demo's tables on first use. A real application would use migrations."""
     bind = session.get_bind()
     engine = bind.engine if isinstance(bind, Connection) else bind
     if engine not in _prepared:
-        create_tables(engine)  # on a connection of its own: it stays, whatever becomes of the event
+        create_tables(engine)  # uses a separate connection, so the tables survive a handler rollback
         _prepared.add(engine)

@@ -1,6 +1,6 @@
-"""Two services' tables. In real life they live in two databases; nothing here joins one side with the other.
+"""Tables of two services. In production they would be in separate databases, so no query joins them.
 
-Amounts are integers: 5,000 halala are 50.00 riyal.
+Amounts are integers in halala: 5,000 halala are 50.00 riyal.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 
 class Base(DeclarativeBase):
-    """The tables of the demo. They have no schema of their own: ``search_path`` decides."""
+    """Base class of the demo's models. ``search_path`` determines their schema."""
 
 
 # --- the producer's side: a payment service ---
@@ -28,7 +28,7 @@ class Payment(Base):
 
 
 class Customer(Base):
-    """A customer; the version counts the changes."""
+    """A customer. Each change increments the version."""
 
     __tablename__ = "customer"
     id: Mapped[str] = mapped_column(primary_key=True)
@@ -40,7 +40,7 @@ class Customer(Base):
 
 
 class Wallet(Base):
-    """The sum of the payments."""
+    """A balance: the sum of the wallet's payments."""
 
     __tablename__ = "wallet"
     id: Mapped[str] = mapped_column(primary_key=True)
@@ -48,7 +48,7 @@ class Wallet(Base):
 
 
 class Address(Base):
-    """Where a customer lives now, as far as the consumer knows."""
+    """The consumer's copy of a customer's current city."""
 
     __tablename__ = "address"
     customer_id: Mapped[str] = mapped_column(primary_key=True)
@@ -56,7 +56,7 @@ class Address(Base):
 
 
 def create_tables(engine: Engine) -> None:
-    """Make the missing tables; safe when many processes do it at once."""
+    """Create missing tables. Safe to call from concurrent processes."""
     with engine.begin() as connection:
         connection.execute(text("SELECT pg_advisory_xact_lock(hashtextextended('examples.wallet', 0))"))
         Base.metadata.create_all(connection)

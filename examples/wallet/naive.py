@@ -1,7 +1,7 @@
-"""What NOT to do: consumers without a ledger, written plainly with redis-py and psycopg. Each is wrong in its own way.
+"""Three INCORRECT consumers without a ledger, written with plain redis-py and psycopg. Do not copy them.
 
-``python -m examples.wallet.naive simple|dedup-valkey|natural c1|c2`` reads the stream until SIGTERM. The process named
-c1 dies half-way, by os._exit, as a process dies that is killed or loses its machine; c2 takes over what c1 left.
+``python -m examples.wallet.naive simple|dedup-valkey|natural c1|c2`` reads the stream until SIGTERM. Process c1
+simulates a crash with `os._exit`, and c2 claims its pending delivery.
 """
 
 from __future__ import annotations
@@ -16,30 +16,32 @@ from typing import Any
 import psycopg
 import redis
 
-TAKE_OVER_MS = 1000  #: how long a delivery may stay with one process before another takes it over
-KILLED = 137  #: exit status of a process that died of SIGKILL, as a shell shows it
+CLAIM_IDLE_MS = 1000  #: idle time after which another process may claim a delivery
+KILLED = 137  #: the exit status that a shell reports for SIGKILL
 
-Die = Callable[[], None]
-Handler = Callable[[str, Any, psycopg.Connection[Any], "redis.Redis", Die], None]
+Crash = Callable[[], None]
+Handler = Callable[[str, Any, psycopg.Connection[Any], "redis.Redis", Crash], None]
 
 
-def simple(event_id: str, payment: Any, database: psycopg.Connection[Any], valkey: redis.Redis, die: Die) -> None:
-    """WRONG: adds whatever comes. What comes twice is added twice."""
+def simple(event_id: str, payment: Any, database: psycopg.Connection[Any], valkey: redis.Redis, crash: Crash) -> None:
+    """WRONG: credits every delivery, including duplicates."""
     with database.transaction():
         database.execute(
             "UPDATE wallet SET balance_halala = balance_halala + %s WHERE id = %s",
             (payment["amount_halala"], payment["wallet"]),
         )
     if payment["number"] == 3:
-        die()  # committed, not acknowledged: it will come again
+        crash()  # committed but unacknowledged, so it will be redelivered
 
 
-def dedup_valkey(event_id: str, payment: Any, database: psycopg.Connection[Any], valkey: redis.Redis, die: Die) -> None:
-    """WRONG: marks the event in Valkey, then adds. Two systems, and a gap between them."""
+def dedup_valkey(
+    event_id: str, payment: Any, database: psycopg.Connection[Any], valkey: redis.Redis, crash: Crash
+) -> None:
+    """WRONG: marks the event in Valkey, then credits it in PostgreSQL. The two writes are not atomic."""
     if not valkey.set(f"{_prefix()}seen:{event_id}", 1, nx=True, ex=86_400):
-        return  # seen before; but was it done?
+        return  # marked, but not necessarily credited
     if payment["number"] == 3:
-        die()  # marked, not added: nobody will ever add it
+        crash()  # marked but not credited, so the payment is lost
     with database.transaction():
         database.execute(
             "UPDATE wallet SET balance_halala = balance_halala + %s WHERE id = %s",
@@ -47,8 +49,8 @@ def dedup_valkey(event_id: str, payment: Any, database: psycopg.Connection[Any],
         )
 
 
-def natural(event_id: str, order: Any, database: psycopg.Connection[Any], valkey: redis.Redis, die: Die) -> None:
-    """HALF RIGHT: the first statement does no harm when it is repeated; the second one does."""
+def natural(event_id: str, order: Any, database: psycopg.Connection[Any], valkey: redis.Redis, crash: Crash) -> None:
+    """PARTLY WRONG: the first statement is idempotent, but the second is not."""
     with database.transaction():
         shipped = database.execute(
             "UPDATE orders SET status = 'shipped' WHERE id = %s AND status = 'paid'", (order["order"],)
@@ -58,7 +60,7 @@ def natural(event_id: str, order: Any, database: psycopg.Connection[Any], valkey
         ).fetchone()
     assert stock is not None
     print(json.dumps({"shipped_rows": shipped.rowcount, "stock": stock[0]}), flush=True)
-    die()  # committed, not acknowledged
+    crash()  # committed but unacknowledged, so it will be redelivered
 
 
 #: The tables of `natural`.
@@ -73,27 +75,27 @@ HANDLERS: dict[str, Handler] = {"simple": simple, "dedup-valkey": dedup_valkey, 
 
 
 def consume(group: str, name: str) -> None:
-    """Handle, then acknowledge: first what a dead process left, then what is new."""
+    """Handle and acknowledge deliveries, claiming abandoned ones before reading new ones."""
     valkey = redis.Redis.from_url(os.environ["REDIS_URL"])
     stream = _prefix() + "{payments}"
-    with suppress(redis.ResponseError):  # the group is there already
+    with suppress(redis.ResponseError):  # the group already exists
         valkey.xgroup_create(stream, group, id="0", mkstream=True)
 
-    def die() -> None:
+    def crash() -> None:
         if name == "c1":
             os._exit(KILLED)
 
     with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as database:
         for receipt, fields in _deliveries(valkey, stream, group, name):
-            HANDLERS[group](fields[b"id"].decode(), json.loads(fields[b"data"]), database, valkey, die)
+            HANDLERS[group](fields[b"id"].decode(), json.loads(fields[b"data"]), database, valkey, crash)
             valkey.xack(stream, group, receipt)
 
 
 def _deliveries(valkey: Any, stream: str, group: str, name: str) -> Iterator[tuple[bytes, dict[bytes, bytes]]]:
     while True:
-        left = valkey.xautoclaim(stream, group, name, min_idle_time=TAKE_OVER_MS, count=1)[1]
-        if left:
-            yield left[0]
+        claimed = valkey.xautoclaim(stream, group, name, min_idle_time=CLAIM_IDLE_MS, count=1)[1]
+        if claimed:
+            yield claimed[0]
             continue
         for _, entries in valkey.xreadgroup(group, name, {stream: ">"}, count=1, block=100):
             yield from entries

@@ -1,8 +1,8 @@
-"""The demo's other processes, and where each one is made to die. Addresses and settings come from the environment.
+"""Child processes of the demo, configured through environment variables.
 
-``python -m examples.wallet.processes producer|ledger c1|ledger c2|dying-relay``
+``python -m examples.wallet.processes producer|ledger c1|ledger c2|crashing-relay``
 
-Nothing in the product knows of these deaths: the consumer is killed by its observer, the relay by its transport.
+Crashes are injected through the consumer's observer and the relay's transport.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from outbox.transport import Marker, Part, StreamTransport
 
 
 def producer() -> None:
-    """Send five payments of 50.00 to wallet w1; the second one twice, since the first time no answer came.
+    """Send five payments of 50.00 to wallet w1, repeating the second as if its reply had been lost.
 
-    It writes to the stream directly, as services without an outbox do.
+    This writes directly to the stream, like a service without an outbox.
     """
     valkey = redis.Redis.from_url(os.environ["REDIS_URL"])
     stream = os.environ["OUTBOX_KEY_PREFIX"] + "{payments}"
     for number in (1, 2, 3, 4, 5):
         payment = {"wallet": "w1", "amount_halala": 5000, "number": number}
         entry: dict[Any, Any] = {
-            "id": str(uuid.uuid4()),  # made once, before the first try
+            "id": str(uuid.uuid4()),  # generated once, before the first attempt
             "type": "payment.received",
             "subject": "w1",
             "data": json.dumps(payment),
         }
         valkey.xadd(stream, entry)
         if number == 2:
-            valkey.xadd(stream, entry)  # again: same event id, new entry id
+            valkey.xadd(stream, entry)  # retry: same event id, new entry id
 
 
 def ledger(name: str) -> None:
-    """Run our consumer. The process named c1 dies when its third payment is committed and not yet acknowledged."""
+    """Run the wallet consumer. Process c1 crashes between committing and acknowledging its third payment."""
     applied = 0
 
     def observe(measurement: object) -> None:
@@ -65,8 +65,8 @@ def ledger(name: str) -> None:
     worker.run()
 
 
-class DiesAfterPublishing(StreamTransport):
-    """Kills its own process (SIGKILL) after a batch has reached Valkey and before the relay hears of it."""
+class CrashingTransport(StreamTransport):
+    """Kills the process after a batch reaches Valkey, before the relay receives the result."""
 
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
         super().publish(parts)
@@ -74,10 +74,10 @@ class DiesAfterPublishing(StreamTransport):
         raise AssertionError("unreachable")
 
 
-def dying_relay() -> None:
-    """Run our relay on that transport."""
+def crashing_relay() -> None:
+    """Run a relay that crashes after publishing its first batch."""
     settings = RelaySettings()
-    transport = DiesAfterPublishing.from_url(settings.redis_url.get_secret_value(), prefix=settings.key_prefix)
+    transport = CrashingTransport.from_url(settings.redis_url.get_secret_value(), prefix=settings.key_prefix)
     Relay(settings, transport=transport).run()
 
 
@@ -87,7 +87,7 @@ if __name__ == "__main__":
             producer()
         case ["ledger", name]:
             ledger(name)
-        case ["dying-relay"]:
-            dying_relay()
+        case ["crashing-relay"]:
+            crashing_relay()
         case _:
             raise SystemExit(__doc__)

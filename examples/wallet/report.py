@@ -1,4 +1,4 @@
-"""What the demo prints: a heading for each part, its steps, and each expected value beside the actual one."""
+"""The demo's output: headings, steps, and expected and actual values."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TextIO
 
 
 class Report:
-    """Prints as it goes, and remembers how many values were right and which were not."""
+    """Prints progress and tracks failed checks."""
 
     def __init__(self, out: TextIO | None = None) -> None:
         self._out = out or sys.stdout
@@ -15,25 +15,25 @@ class Report:
         self.differing: list[str] = []
 
     def heading(self, text: str) -> None:
-        """Begin a part."""
+        """Print a scenario's heading."""
         self._print(f"\n{text}\n{'-' * len(text)}")
 
     def step(self, text: str) -> None:
-        """Say what happens."""
+        """Print the description of a step."""
         self._print(f"  {text}")
 
-    def check(self, what: str, *, expected: object, actual: object) -> bool:
-        """Show both values; returns whether they are the same."""
+    def check(self, label: str, *, expected: object, actual: object) -> bool:
+        """Print both values and return whether they are equal."""
         same = expected == actual
         self.checked += 1
         if not same:
-            self.differing.append(what)
+            self.differing.append(label)
         verdict = "ok" if same else "DIFFERS"
-        self._print(f"  {what + ' ':.<46} expected {expected!s:<8} actual {actual!s:<8} {verdict}")
+        self._print(f"  {label + ' ':.<46} expected {expected!s:<8} actual {actual!s:<8} {verdict}")
         return same
 
     def summary(self) -> int:
-        """Print how it went; returns the exit status: 0 if everything was as expected and something was checked."""
+        """Print the totals. Return exit status 0 if at least one check ran and all passed, otherwise 1."""
         if self.differing or not self.checked:
             self._print(f"\n{len(self.differing)} of {self.checked} values differ: {', '.join(self.differing)}")
             return 1
@@ -45,5 +45,5 @@ class Report:
 
 
 def riyal(halala: int) -> str:
-    """An amount as people write it: 25000 is ``250.00``."""
+    """Format an amount in riyal: 25000 becomes ``250.00``."""
     return f"{halala // 100}.{halala % 100:02}"

@@ -1,6 +1,6 @@
-"""Where a part of the demo plays: servers, a schema and a key prefix of its own, and its processes.
+"""A temporary schema, key prefix and child processes for one scenario.
 
-Two demos may run on the same servers at once, beside anything else: all names are random, and gone at the end.
+Names are random, so demos can share servers with each other and with other applications.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from outbox import schema as schemas
 from outbox.settings import database_address, redis_address
 
 ROOT = Path(__file__).resolve().parents[2]
-WAIT_SECONDS = 30.0  #: for anything; far more than any of it needs
+WAIT_SECONDS = 120.0  #: timeout of each wait, long enough for a heavily loaded machine
 _POLL_SECONDS = 0.02
 
 
 class DemoError(Exception):
-    """The demo cannot go on: something did not happen in time, or a process ended that should not have."""
+    """A wait timed out or a child process exited unexpectedly."""
 
 
 @dataclass
 class Process:
-    """A process of the demo, with what it printed."""
+    """A child process and its captured output."""
 
     title: str
     popen: subprocess.Popen[bytes]
@@ -44,14 +44,14 @@ class Process:
     log: IO[bytes]
 
     def wait(self) -> int:
-        """Its exit status, once it has ended by itself; negative: the signal that killed it."""
+        """Wait for the process to exit. Return its status, or the negated number of the signal that killed it."""
         try:
             return self.popen.wait(WAIT_SECONDS)
         except subprocess.TimeoutExpired:
-            raise DemoError(f"{self.title} did not end within {WAIT_SECONDS:.0f} s\n{self.end_of_log()}") from None
+            raise DemoError(f"{self.title} did not exit within {WAIT_SECONDS:.0f} s\n{self.log_tail()}") from None
 
     def stop(self) -> None:
-        """SIGTERM, and wait; SIGKILL if that takes too long."""
+        """Send SIGTERM and wait. Send SIGKILL after 10 seconds."""
         self.popen.terminate()
         try:
             self.popen.wait(10)
@@ -60,11 +60,11 @@ class Process:
             self.popen.wait()
 
     def output(self) -> str:
-        """What it printed so far."""
+        """Return the standard output so far."""
         return _text(self.out)
 
-    def end_of_log(self) -> str:
-        """The last lines of its standard error, for a person."""
+    def log_tail(self) -> str:
+        """Return the last lines of standard error."""
         return "\n".join(_text(self.log).splitlines()[-15:])
 
 
@@ -73,24 +73,24 @@ def _text(file: IO[bytes]) -> str:
 
 
 @dataclass
-class Stage:
-    """One part's place. Made by `stage`."""
+class Sandbox:
+    """The resources of one scenario. Create it with `open_sandbox`."""
 
     name: str
-    database_url: str  # connections made with it find the part's tables without naming the schema
+    database_url: str  # sets search_path to the sandbox's schema
     redis_url: str
-    valkey: Any  # redis.Redis, whose types say less than nothing
+    valkey: Any  # redis.Redis, whose annotations mix sync and async return types
     _processes: list[Process] = field(default_factory=list)
 
     @property
     def prefix(self) -> str:
-        """What all keys of the part begin with."""
+        """The prefix of the sandbox's Redis keys."""
         return f"{self.name}:"
 
     def environment(self, settings: dict[str, str]) -> dict[str, str]:
-        """Where a process finds everything: nothing of our own OUTBOX_… and CONSUMER_… variables gets through."""
-        ours = {name: value for name, value in os.environ.items() if not name.startswith(("OUTBOX_", "CONSUMER_"))}
-        return ours | {
+        """Return the environment for a child process, without inherited OUTBOX_* and CONSUMER_* settings."""
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("OUTBOX_", "CONSUMER_"))}
+        return inherited | {
             "DATABASE_URL": self.database_url,
             "REDIS_URL": self.redis_url,
             "OUTBOX_KEY_PREFIX": self.prefix,
@@ -103,9 +103,9 @@ class Stage:
         }
 
     def start(self, title: str, module: str, *arguments: str, **settings: str) -> Process:
-        """Start ``python -m module arguments``; it ends with the part at the latest."""
-        out = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the stage
-        log = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the stage
+        """Start ``python -m module arguments``. The process is stopped when the sandbox closes."""
+        out = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the sandbox
+        log = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the sandbox
         popen = subprocess.Popen(
             [sys.executable, "-m", module, *arguments],
             cwd=ROOT,
@@ -118,43 +118,38 @@ class Stage:
         self._processes.append(process)
         return process
 
-    def wait_for(self, what: str, condition: Callable[[], object], *running: Process) -> None:
-        """Wait until the condition holds.
-
-        Args:
-            running: processes without which it never will.
+    def wait_for(self, description: str, condition: Callable[[], object], *running: Process) -> None:
+        """Poll until the condition is true.
 
         Raises:
-            DemoError: it did not hold in time, or one of the processes ended.
+            DemoError: The wait timed out, or one of the `running` processes exited.
         """
         deadline = time.monotonic() + WAIT_SECONDS
         while not condition():
             for process in running:
                 if process.popen.poll() is not None:
                     raise DemoError(
-                        f"{process.title} ended with status {process.popen.returncode}\n{process.end_of_log()}"
+                        f"{process.title} exited with status {process.popen.returncode}\n{process.log_tail()}"
                     )
             if time.monotonic() > deadline:
-                logs = "".join(f"\n{process.title}: {process.end_of_log()}" for process in running)
-                raise DemoError(f"not within {WAIT_SECONDS:.0f} s: {what}{logs}")
+                logs = "".join(f"\n{process.title}: {process.log_tail()}" for process in running)
+                raise DemoError(f"timed out after {WAIT_SECONDS:.0f} s waiting for {description}{logs}")
             time.sleep(_POLL_SECONDS)
 
-    # --- looking at Valkey and PostgreSQL ---
-
     def key(self, topic: str) -> str:
-        """The key of a topic's stream."""
+        """Return the key of a topic's stream."""
         return f"{self.prefix}{{{topic}}}"
 
     def length(self, topic: str) -> int:
-        """Entries in the topic's stream."""
+        """Count the entries in a topic's stream."""
         return int(self.valkey.xlen(self.key(topic)))
 
     def pending(self, topic: str, group: str) -> int:
-        """Deliveries of the group that are not acknowledged."""
+        """Count the group's unacknowledged deliveries."""
         return int(self.valkey.xpending(self.key(topic), group)["pending"])
 
-    def settled(self, topic: str, group: str) -> bool:
-        """Whether the group has read everything and acknowledged it."""
+    def is_drained(self, topic: str, group: str) -> bool:
+        """Return whether the group has read and acknowledged every entry."""
         try:
             last = self.valkey.xinfo_stream(self.key(topic))["last-generated-id"]
             groups = {found["name"]: found for found in self.valkey.xinfo_groups(self.key(topic))}
@@ -164,7 +159,7 @@ class Stage:
         return found is not None and found["last-delivered-id"] == last and found["pending"] == 0
 
     def value(self, query: str, *parameters: object) -> Any:
-        """The one value that a query returns, None for no row."""
+        """Return the first column of the query's first row, or None if there are no rows."""
         with psycopg.connect(self.database_url) as connection:
             row = connection.execute(query.encode(), parameters).fetchone()
         return row[0] if row else None
@@ -176,24 +171,24 @@ class Stage:
 
 
 @contextmanager
-def stage(database_url: str, redis_url: str) -> Iterator[Stage]:
-    """A schema with the tables of both sides, and a key prefix; both are gone afterwards, and so are the processes."""
+def open_sandbox(database_url: str, redis_url: str) -> Iterator[Sandbox]:
+    """Yield a sandbox with a migrated schema. On exit, stop its processes and delete its schema and keys."""
     name = f"wallet_demo_{secrets.token_hex(4)}"
     address = database_address(database_url)
     options = f"{conninfo_to_dict(address).get('options') or ''} -c search_path={name}".strip()
     with redis.Redis.from_url(redis_address(redis_url), decode_responses=True) as valkey:
-        place = Stage(name, make_conninfo(address, options=options), redis_address(redis_url), valkey)
+        sandbox = Sandbox(name, make_conninfo(address, options=options), redis_address(redis_url), valkey)
         try:
             for branch in ("outbox", "consumer"):
                 schemas.upgrade(address, branch, schema=name)
-            yield place
+            yield sandbox
         finally:
-            for process in reversed(place._processes):
+            for process in reversed(sandbox._processes):
                 process.stop()
                 process.out.close()
                 process.log.close()
             with psycopg.connect(address, autocommit=True) as connection:
                 connection.execute(sql.SQL("DROP SCHEMA IF EXISTS {} CASCADE").format(sql.Identifier(name)))
-            valkey.connection_pool.disconnect()  # Ctrl-C may have come between a command and its reply
-            for key in valkey.scan_iter(match=f"{place.prefix}*", count=1000):
+            valkey.connection_pool.disconnect()  # Ctrl-C may have left an unread reply on a connection
+            for key in valkey.scan_iter(match=f"{sandbox.prefix}*", count=1000):
                 valkey.unlink(key)

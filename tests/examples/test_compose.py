@@ -1,7 +1,4 @@
-"""compose.yaml as it stands: the image builds, both workers get healthy, an event gets through, and again after a kill.
-
-A smoke test; load and faults are tested on loopback servers elsewhere.
-"""
+"""Smoke tests of compose.yaml and its image: health checks, delivery, restarts and container privileges."""
 
 from __future__ import annotations
 
@@ -32,18 +29,18 @@ IMAGE = "outbox-consumer:test"
 pytestmark = [
     pytest.mark.docker,
     pytest.mark.long,
-    pytest.mark.xdist_group("containers"),  # all in one worker: one project for all
-    pytest.mark.timeout(420),  # the image is built within the first test's time
+    pytest.mark.xdist_group("containers"),  # the tests share one Compose project
+    pytest.mark.timeout(420),  # the first test also builds the image
 ]
 
 
 def run(*command: str, timeout: float = 60, env: dict[str, str] | None = None) -> str:
-    """Output of a command that must succeed."""
-    done = subprocess.run(
+    """Run a command that must succeed and return its output."""
+    result = subprocess.run(
         command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout
     )
-    assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
-    return done.stdout
+    assert result.returncode == 0, f"{command}: {result.returncode}\n{result.stdout[-4000:]}\n{result.stderr[-4000:]}"
+    return result.stdout
 
 
 def succeeds(*command: str) -> bool:
@@ -55,7 +52,7 @@ def succeeds(*command: str) -> bool:
 
 @cache
 def compose_command() -> list[str]:
-    """`docker compose`, else `docker-compose`; skips the test where there is neither, or no engine."""
+    """Return the Compose command. Skip the test if Compose or the container engine is unavailable."""
     if not succeeds("docker", "info"):
         pytest.skip("no container engine (`docker info` fails)")
     if succeeds("docker", "compose", "version"):
@@ -66,19 +63,19 @@ def compose_command() -> list[str]:
 
 
 def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:  # all open at once, so that they differ
+    with ExitStack() as stack:  # keep all sockets open so that the ports differ
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [listener.getsockname()[1] for listener in sockets]
 
 
 class Project:
-    """The services of compose.yaml under a name of their own."""
+    """The services of compose.yaml under a unique project name."""
 
     def __init__(self) -> None:
         self.name = f"outboxtest{secrets.token_hex(4)}"
-        self.password = f"p:@/{secrets.token_urlsafe(8)}"  # characters that a URL would not take
+        self.password = f"p:@/{secrets.token_urlsafe(8)}"  # characters that need escaping in a URL
         self.postgres_port, self.valkey_port = free_ports(2)
         self.env = os.environ | {
             "OUTBOX_IMAGE": IMAGE,
@@ -91,7 +88,7 @@ class Project:
         return run(*compose_command(), "-p", self.name, *arguments, timeout=timeout, env=self.env)
 
     def container(self, service: str) -> dict[str, Any]:
-        """What the engine says about a service's container."""
+        """Return the `docker inspect` data of a service's container."""
         name = self.compose("ps", "-a", "-q", service).strip()
         (details,) = json.loads(run("docker", "inspect", name))
         return details
@@ -123,7 +120,7 @@ class Project:
 @pytest.fixture(scope="module")
 def project() -> Iterator[Project]:
     compose_command()
-    # The host's network, so that the build reaches what the host reaches.
+    # Use the host network so that the build can reach the host's package index.
     run("docker", "build", "--network=host", f"--tag={IMAGE}", ".", timeout=300)
     project = Project()
     try:
@@ -134,7 +131,7 @@ def project() -> Iterator[Project]:
 
 
 def payment(project: Project) -> Event:
-    """Record a payment as a producer outside of the containers would."""
+    """Record a payment from outside the containers."""
     event = Event(topic="payments", type="payment.received", key=secrets.token_hex(4), version=1, payload=PAYLOAD)
     with project.connect() as connection:
         record(connection, event)
@@ -154,7 +151,7 @@ def outcome(project: Project, event: Event) -> str | None:
 
 def assert_applied(project: Project, event: Event) -> None:
     try:
-        assert eventually(partial(outcome, project, event), 45, "the event's row in the ledger") == "applied"
+        assert eventually(partial(outcome, project, event), message="the event's row in the ledger") == "applied"
     except AssertionError as error:
         error.add_note(project.logs())
         raise
@@ -165,11 +162,11 @@ def test_an_event_is_applied_and_both_workers_are_healthy(project: Project) -> N
     assert_applied(project, payment(project))
 
 
-def test_a_killed_worker_comes_back(project: Project) -> None:
+def test_killed_relay_is_restarted(project: Project) -> None:
     project.wait_healthy("relay", "consumer")
     restarts = project.container("relay")["RestartCount"]
 
-    # From inside, since the engine takes `docker kill` for a wish to stop. All but the init process die; then it ends.
+    # `docker kill` suppresses the restart policy, so kill the processes from inside. The init process then exits.
     subprocess.run(
         [*compose_command(), "-p", project.name, "exec", "-T", "relay", "sh", "-c", "kill -9 -1"],
         cwd=ROOT,
@@ -178,13 +175,13 @@ def test_a_killed_worker_comes_back(project: Project) -> None:
         capture_output=True,
         timeout=60,
     )
-    eventually(lambda: project.container("relay")["RestartCount"] > restarts, 30, "the relay is started again")
+    eventually(lambda: project.container("relay")["RestartCount"] > restarts, message="the relay restarts")
 
     assert_applied(project, payment(project))
     project.wait_healthy("relay", "consumer")
 
 
-def test_a_relay_without_progress_is_unhealthy(project: Project) -> None:
+def test_stalled_relay_is_unhealthy(project: Project) -> None:
     project.wait_healthy("relay")
     _, *check = project.container("relay")["Config"]["Healthcheck"]["Test"]
     inside = partial(project.compose, "exec", "-T", "relay")
@@ -193,7 +190,7 @@ def test_a_relay_without_progress_is_unhealthy(project: Project) -> None:
     eventually(lambda: inside(*check) == "")
 
 
-def test_workers_are_unhealthy_while_valkey_is_away_and_not_restarted(project: Project) -> None:
+def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: Project) -> None:
     workers = ("relay", "consumer")
     project.wait_healthy(*workers)
     before = [project.container(service)["State"]["StartedAt"] for service in workers]
@@ -208,7 +205,7 @@ def test_workers_are_unhealthy_while_valkey_is_away_and_not_restarted(project: P
     assert [project.container(service)["State"]["StartedAt"] for service in workers] == before
 
 
-def test_nothing_listens_beyond_this_machine_and_nothing_is_evicted(project: Project) -> None:
+def test_ports_bind_to_loopback_and_valkey_persists_without_eviction(project: Project) -> None:
     for service in ("postgres", "valkey", "relay", "consumer"):
         bindings = project.container(service)["NetworkSettings"]["Ports"] or {}
         assert {host["HostIp"] for hosts in bindings.values() for host in hosts or []} <= {"127.0.0.1"}
@@ -228,8 +225,8 @@ def test_workers_run_without_privileges(project: Project, service: str) -> None:
 
 
 @pytest.mark.parametrize("service", ["relay", "consumer"])
-def test_what_a_worker_may_do_once_it_is_taken_over(project: Project, service: str) -> None:
-    """As its kernel sees it: no root, no capability and no way to one, nothing to write to but /tmp."""
+def test_worker_has_no_capabilities_and_can_write_only_to_tmp(project: Project, service: str) -> None:
+    """Check the effective privileges inside the container."""
     inside = partial(project.compose, "exec", "-T", service, "sh", "-c")
     state = dict(line.split(":", 1) for line in inside("cat /proc/1/status /proc/self/status").splitlines())
     assert set(state["Uid"].split()) == {"10001"}
@@ -240,14 +237,14 @@ def test_what_a_worker_may_do_once_it_is_taken_over(project: Project, service: s
     )
 
 
-def test_the_image_has_what_watches_it(project: Project) -> None:
+def test_image_contains_monitoring_extras_and_examples(project: Project) -> None:
     modules = "prometheus_client, opentelemetry.trace, flask, flask_wtf, waitress"
     project.compose("exec", "-T", "relay", "python", "-c", f"import {modules}")
     listed = project.compose("exec", "-T", "relay", "find", "/app", "-maxdepth", "1").split()
     assert listed == ["/app", "/app/examples"]
 
 
-def test_a_relay_with_its_addresses_in_files(project: Project, tmp_path: Path) -> None:
+def test_relay_reads_urls_from_secret_files(project: Project, tmp_path: Path) -> None:
     """Run the secrets example of docs/operations/running.md."""
     page = (ROOT / "docs/operations/running.md").read_text()
     (service,) = re.findall(r"```yaml\n(services:.*?)```", page, re.DOTALL)
@@ -260,7 +257,7 @@ def test_a_relay_with_its_addresses_in_files(project: Project, tmp_path: Path) -
     second = partial(project.compose, "-f", str(ROOT / "compose.yaml"), "-f", str(file))
     second("up", "-d", "--no-build", "--no-deps", "second-relay")
     try:
-        eventually(lambda: relays(project) == 2, 30, "two relays are connected")
+        eventually(lambda: relays(project) == 2, message="two relays are connected")
         details = json.loads(run("docker", "inspect", second("ps", "-q", "second-relay").strip()))
         assert quote(project.password, safe="") not in json.dumps(details)
     finally:

@@ -1,4 +1,4 @@
-"""The Django example: its migrations, its view, and its consumer as the command runs it."""
+"""The Django example's migrations, view and consumer."""
 
 from __future__ import annotations
 
@@ -14,21 +14,28 @@ import pytest
 from tests.support.paths import ROOT
 
 
-def test_its_migrations_make_all_tables(empty_database_url: str) -> None:
+@pytest.mark.long
+def test_migrations_create_all_tables(empty_database_url: str) -> None:
     environment = os.environ | {
-        "DATABASE_URL": empty_database_url, "DJANGO_SETTINGS_MODULE": "examples.django.settings",
-    }  # fmt: skip
+        "DATABASE_URL": empty_database_url,
+        "DJANGO_SETTINGS_MODULE": "examples.django.settings",
+    }
     commands = (["migrate"], ["makemigrations", "--check"], ["migrate", "orders", "zero"], ["migrate"])
-    code = f"import django; from django.core.management import call_command as c; django.setup(); [c(*x) for x in {commands}]"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True)
-    assert done.returncode == 0, done.stderr.decode()
+    code = (
+        "import django; from django.core.management import call_command; django.setup()\n"
+        f"for command in {commands}: call_command(*command)"
+    )
+    result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True)
+    assert result.returncode == 0, result.stderr.decode()
     with psycopg.connect(empty_database_url) as connection:
         found = connection.execute("SELECT version_num FROM outbox_schema_version, orders_order").fetchall()
         assert found == []
         connection.execute("SELECT FROM processed_messages, message_failures, outbox, outbox_pause")
 
 
-def test_an_order_reaches_the_total_once(django_database_url: str, outbox_run: Callable[..., Counter[str]]) -> None:
+def test_each_order_is_added_to_the_total_once(
+    django_database_url: str, outbox_run: Callable[..., Counter[str]]
+) -> None:
     from django.test import Client
 
     from consumer.cli import load
@@ -36,8 +43,8 @@ def test_an_order_reaches_the_total_once(django_database_url: str, outbox_run: C
 
     client, totals = Client(), load("examples.django.orders.handlers:totals")
     for amount in (500, 700):
-        answer = client.post("/orders", {"customer": "ali", "amount_halala": amount})
-        assert answer.status_code == 201
+        response = client.post("/orders", {"customer": "ali", "amount_halala": amount})
+        assert response.status_code == 201
     with pytest.raises(Exception, match="order_amount_halala_check"):
         client.post("/orders", {"customer": "ali", "amount_halala": -1})
     assert Order.objects.count() == 2
@@ -45,8 +52,9 @@ def test_an_order_reaches_the_total_once(django_database_url: str, outbox_run: C
     assert list(Total.objects.values_list("customer", "amount_halala")) == [("ali", 1200)]
 
 
+@pytest.mark.long
 def test_consumer_run_sets_django_up(django_database_url: str) -> None:
-    """Without that the models could not be imported, and the module would have to see to it."""
+    """Handler modules can import models without calling `django.setup`."""
     code = "from consumer.cli import load; print(load('examples.django.orders.handlers:totals').name)"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
-    assert done.stdout == "totals\n", done.stderr
+    result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert result.stdout == "totals\n", result.stderr

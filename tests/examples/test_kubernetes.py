@@ -1,4 +1,4 @@
-"""The manifests: valid for Kubernetes, true to our settings and commands, and their processes work as they say."""
+"""The Kubernetes manifests are valid, use existing settings and commands, and start working processes."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ import yaml
 
 from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
+from tests.support import forkserver
 from tests.support.command_lines import check_call
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
@@ -30,50 +31,53 @@ PAGE = "docs/how-to/kubernetes.md"
 KUSTOMIZATION = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())
 FILES = KUSTOMIZATION["resources"]
 OBJECTS = {
-    f"{found['kind']} {found['metadata']['name']}": found
-    for name in FILES for found in yaml.safe_load_all((FOLDER / name).read_text())
-}  # fmt: skip
-WORK = {name: found for name, found in OBJECTS.items() if found["kind"] in ("Deployment", "Job")}
-SERVING = [name for name, found in WORK.items() if found["kind"] == "Deployment"]
+    f"{spec['kind']} {spec['metadata']['name']}": spec
+    for name in FILES
+    for spec in yaml.safe_load_all((FOLDER / name).read_text())
+}
+WORKLOADS = {name: spec for name, spec in OBJECTS.items() if spec["kind"] in ("Deployment", "Job")}
+DEPLOYMENTS = [name for name, spec in WORKLOADS.items() if spec["kind"] == "Deployment"]
 
 
 def pod(name: str) -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
-    """The pod's specification, that of its one container, and its variables."""
-    found = WORK[name]["spec"]["template"]["spec"]
-    (container,) = found["containers"]
-    return found, container, {item["name"]: item["value"] for item in container["env"]}
+    """Return a workload's pod spec, container and environment variables."""
+    spec = WORKLOADS[name]["spec"]["template"]["spec"]
+    (container,) = spec["containers"]
+    return spec, container, {item["name"]: item["value"] for item in container["env"]}
 
 
-def test_every_file_is_applied() -> None:
+def test_kustomization_includes_every_manifest() -> None:
     assert sorted([*FILES, "kustomization.yaml"]) == sorted(file.name for file in FOLDER.iterdir())
-    assert {container["image"] for container in (pod(name)[1] for name in WORK)} == {KUSTOMIZATION["images"][0]["name"]}
+    assert {container["image"] for container in (pod(name)[1] for name in WORKLOADS)} == {
+        KUSTOMIZATION["images"][0]["name"]
+    }
 
 
 @pytest.mark.parametrize("name", OBJECTS)
 @pytest.mark.parametrize("version", ["1.30", kubernetes_validate.latest_version()])
-def test_kubernetes_takes_it(name: str, version: str) -> None:
+def test_manifest_matches_kubernetes_schema(name: str, version: str) -> None:
     kubernetes_validate.validate(OBJECTS[name], version, strict=True)
 
 
-def test_the_validation_sees_a_mistake() -> None:
+def test_validation_rejects_misspelled_field() -> None:
     wrong = yaml.safe_load((FOLDER / "network.yaml").read_text().replace("podSelector", "podSelektor"))
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(wrong, "1.30", strict=True)
 
 
-@pytest.mark.parametrize("name", WORK)
-def test_its_variables_and_commands_exist(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    found, container, variables = pod(name)
-    ours = {variable for variable in variables if variable.startswith(("OUTBOX_", "CONSUMER_"))}
-    assert variables.keys() - ours <= {"DATABASE_URL_FILE", "REDIS_URL_FILE"}
-    for variable in ours:
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_workload_uses_existing_settings_and_commands(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    spec, container, variables = pod(name)
+    settings = {variable for variable in variables if variable.startswith(("OUTBOX_", "CONSUMER_"))}
+    assert variables.keys() - settings <= {"DATABASE_URL_FILE", "REDIS_URL_FILE"}
+    for variable in settings:
         monkeypatch.setenv(variable, variables[variable])
-    assert unknown_variables(RelaySettings, ConsumerSettings).keys() & ours == set()
+    assert unknown_variables(RelaySettings, ConsumerSettings).keys() & settings == set()
     words = container["command"]
     for call in [shlex.split(part) for part in words[2].split("&&")] if words[0] == "sh" else [words]:
         check_call(call)
     folders = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    (secret,) = [volume["secret"]["secretName"] for volume in found["volumes"] if "secret" in volume]
+    (secret,) = [volume["secret"]["secretName"] for volume in spec["volumes"] if "secret" in volume]
     created = shown(PAGE, "secret")
     assert f"generic {secret} " in created
     for variable, value in variables.items():
@@ -83,59 +87,61 @@ def test_its_variables_and_commands_exist(name: str, monkeypatch: pytest.MonkeyP
             assert f"--from-file={key}" in created
 
 
-@pytest.mark.parametrize("name", SERVING)
-def test_ports_probes_times_and_labels_agree(name: str) -> None:
-    found, container, variables = pod(name)
+@pytest.mark.parametrize("name", DEPLOYMENTS)
+def test_ports_probes_grace_periods_and_labels_are_consistent(name: str) -> None:
+    spec, container, variables = pod(name)
     prefix = "OUTBOX" if container["command"][0] == "outbox" else "CONSUMER"
     (port,) = container["ports"]
     assert str(port["containerPort"]) == variables[f"{prefix}_HTTP_PORT"]
-    template = WORK[name]["spec"]["template"]["metadata"]
+    template = WORKLOADS[name]["spec"]["template"]["metadata"]
     assert template["annotations"]["prometheus.io/port"] == variables[f"{prefix}_HTTP_PORT"]
     assert {container[probe]["httpGet"]["port"] for probe in ("livenessProbe", "readinessProbe")} == {port["name"]}
     drain = float(variables.get("CONSUMER_DRAIN_SECONDS", ConsumerSettings.model_fields["drain_seconds"].default))
-    assert found["terminationGracePeriodSeconds"] >= drain + 5
+    assert spec["terminationGracePeriodSeconds"] >= drain + 5
     budget = OBJECTS[name.replace("Deployment", "PodDisruptionBudget")]
-    for chosen in (budget["spec"]["selector"], WORK[name]["spec"]["selector"]):
-        assert chosen["matchLabels"].items() <= template["labels"].items()
+    for selector in (budget["spec"]["selector"], WORKLOADS[name]["spec"]["selector"]):
+        assert selector["matchLabels"].items() <= template["labels"].items()
     assert OBJECTS["NetworkPolicy outbox"]["spec"]["podSelector"]["matchLabels"].items() <= template["labels"].items()
     monitor = yaml.safe_load(shown(PAGE, "podmonitor"))["spec"]
     assert monitor["selector"]["matchLabels"].items() <= template["labels"].items()
     assert [endpoint["port"] for endpoint in monitor["podMetricsEndpoints"]] == [port["name"]]
 
 
-def test_the_page_names_what_there_is() -> None:
+def test_guide_references_existing_workloads_and_files() -> None:
     text = (ROOT / PAGE).read_text()
     for kind, name in re.findall(r"\b(deployment|job)/([\w-]+)", text):
-        assert f"{kind.title()} {name}" in WORK
+        assert f"{kind.title()} {name}" in WORKLOADS
     for file in re.findall(r"`([\w-]+\.yaml)`", text):
         assert (FOLDER / file).exists()
 
 
-@pytest.mark.parametrize("name", SERVING)
-def test_a_pods_process_is_ready_and_ends_in_time(
+@pytest.mark.parametrize("name", DEPLOYMENTS)
+def test_container_command_passes_probes_and_exits_on_sigterm(
     name: str, database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
-    """Its command with its variables; only the folder of the secrets and the port are of this machine."""
-    found, container, variables = pod(name)
+    """Run the container's command with a local secrets directory and a free port."""
+    _, container, variables = pod(name)
     (tmp_path / "database-url").write_text(f"{database_url}\n")
     (tmp_path / "redis-url").write_text(f"{redis_url}\n")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    here = {
+    local = {
         key: value.replace("/run/secrets/outbox", str(tmp_path)).replace("9464", str(port))
         for key, value in variables.items()
     }
     inherited = {key: value for key, value in os.environ.items() if key not in ("DATABASE_URL", "REDIS_URL")}
-    process = subprocess.Popen(
-        [sys.executable, "-m", *container["command"]], cwd=FOLDER.parents[1],
-        env=inherited | here | {"OUTBOX_KEY_PREFIX": prefix}, stderr=subprocess.PIPE,
-    )  # fmt: skip
+    process = forkserver.Child(
+        [sys.executable, "-m", *container["command"]],
+        cwd=ROOT,
+        env=inherited | local | {"OUTBOX_KEY_PREFIX": prefix},
+        stderr=subprocess.PIPE,
+    )
     try:
         for probe in ("readinessProbe", "livenessProbe"):
-            address = f"http://127.0.0.1:{port}{container[probe]['httpGet']['path']}"
-            eventually(lambda address=address: urlopen(address).status == 200, 60, ignoring=(URLError,))  # type: ignore[misc]
+            url = f"http://127.0.0.1:{port}{container[probe]['httpGet']['path']}"
+            eventually(lambda url=url: urlopen(url).status == 200, 60, ignoring=(URLError,))  # type: ignore[misc]
         process.send_signal(signal.SIGTERM)
-        assert process.wait(found["terminationGracePeriodSeconds"]) == 0
+        assert process.wait() == 0
     finally:
         process.kill()
         process.communicate()

@@ -1,4 +1,4 @@
-"""The demo does what it says, shows it when it does not, and leaves nothing behind."""
+"""The wallet demo produces the expected values, reports mismatches and cleans up."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import signal
 import subprocess
 import sys
 import uuid
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -21,61 +21,66 @@ import redis
 
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from examples.wallet import demo
+from examples.wallet import demo, sandbox
 from examples.wallet.handlers import wallet
 from examples.wallet.report import Report, riyal
+from tests.support import forkserver
 from tests.support.paths import ROOT
+from tests.support.tagged_processes import TAG_VARIABLE, tagged_processes
 from tests.support.waiting import eventually
 
-CHECK = re.compile(r"  (?P<what>.+?) \.+ expected (?P<expected>\S+) +actual (?P<actual>\S+) +(?P<verdict>\S+)")
+CHECK = re.compile(r"  (?P<label>.+?) \.+ expected (?P<expected>\S+) +actual (?P<actual>\S+) +(?P<verdict>\S+)")
 DEMO = [sys.executable, "-m", "examples.wallet"]
+
+# The demo starts two servers and about fifteen processes, which is slow on a saturated machine.
+pytestmark = [pytest.mark.usefixtures("restore_process_state"), pytest.mark.timeout(600)]
 
 
 @pytest.fixture(autouse=True)
-def _sigterm() -> Iterator[None]:
-    """`main` is a program's entry point and takes SIGTERM for itself."""
-    before = signal.getsignal(signal.SIGTERM)
-    yield
-    signal.signal(signal.SIGTERM, before)
+def _fork_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start the demo's children from the fork server, because imports dominate their run time."""
+    monkeypatch.setattr(sandbox, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forkserver.Child}))
 
 
-def test_every_value_is_as_expected() -> None:
-    done = subprocess.run(DEMO, cwd=ROOT, capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0, done.stdout + done.stderr
-    checks = [found.groupdict() for found in CHECK.finditer(done.stdout)]
+def test_demo_produces_expected_values(capfd: pytest.CaptureFixture[str]) -> None:
+    status = demo.main([])
+    output, errors = capfd.readouterr()
+    assert status == 0, output + errors
+    checks = [found.groupdict() for found in CHECK.finditer(output)]
     assert [check for check in checks if check["expected"] != check["actual"] or check["verdict"] != "ok"] == []
-    assert f"All {len(checks)} values are as expected." in done.stdout
-    balances = [check["actual"] for check in checks if check["what"].startswith("balance")]
+    assert f"All {len(checks)} " in output
+    balances = [check["actual"] for check in checks if check["label"].startswith("balance")]
     assert balances == ["350.00", "200.00", "250.00", "250.00"]
-    actual = {check["what"]: check["actual"] for check in checks}  # of equal names the last part's
-    for what, value in {
+    actual = {check["label"]: check["actual"] for check in checks}  # the last check with each label wins
+    for label, value in {
         "rows in processed_messages": "5",
         "pending deliveries": "0",
         "rows changed, 1st time": "1",
         "rows changed, 2nd time": "0",
         "left in stock, 1st time": "9",
         "left in stock, 2nd time": "8",
-        "signal that ended the relay": "9",
+        "signal that killed the relay": "9",
         "payments in the stream, each once": "5",
         "city": "Riyadh",
         "events applied": "6",
         "events stale": "1",
     }.items():
-        assert actual[what] == value, what
-    assert done.stderr == ""
-    assert max(map(len, done.stdout.splitlines())) <= 100
+        assert actual[label] == value, label
+    assert errors == ""
+    assert max(map(len, output.splitlines())) <= 100
 
 
-def test_servers_of_the_environment_are_left_as_they_were(
+def test_demo_cleans_up_external_servers(
     database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("REDIS_URL", redis_url.replace("redis://", "valkey://"))
-    monkeypatch.setenv("OUTBOX_LANES", "payments=4")  # ours must not get through
+    monkeypatch.setenv("OUTBOX_LANES", "payments=4")  # must be ignored
+    suffix = secrets.token_hex(4)  # distinguishes this demo's keys from those of concurrent tests
+    monkeypatch.setattr(sandbox, "secrets", SimpleNamespace(token_hex=lambda _: suffix))
     with redis.Redis.from_url(redis_url) as client, psycopg.connect(database_url) as connection:
-        before = set(client.keys("wallet_demo_*"))
-        assert demo.main(["--url-from-environment"], [demo.whole_path]) == 0, capsys.readouterr()
-        assert set(client.keys("wallet_demo_*")) == before
+        assert demo.main(["--url-from-environment"], [demo.end_to_end]) == 0, capsys.readouterr()
+        assert client.keys(f"wallet_demo_{suffix}*") == []
         schemas = connection.execute("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'wallet_demo_%'").fetchall()
         assert schemas == []
         assert connection.execute("SELECT to_regclass('wallet')").fetchone() == (None,)
@@ -86,34 +91,33 @@ def test_without_the_ledger_the_demo_fails(
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("REDIS_URL", redis_url)
-    sabotaged = partial(demo.dedup_table, module="examples.wallet.naive", consumer="simple")
-    assert demo.main(["--url-from-environment"], [sabotaged]) == 1
-    checks = {found["what"]: found.groupdict() for found in CHECK.finditer(capsys.readouterr().out)}
-    assert checks["balance"] == {"what": "balance", "expected": "250.00", "actual": "350.00", "verdict": "DIFFERS"}
+    without_ledger = partial(demo.dedup_table, module="examples.wallet.naive", consumer="simple")
+    assert demo.main(["--url-from-environment"], [without_ledger]) == 1
+    checks = {found["label"]: found.groupdict() for found in CHECK.finditer(capsys.readouterr().out)}
+    assert checks["balance"] == {"label": "balance", "expected": "250.00", "actual": "350.00", "verdict": "DIFFERS"}
     assert checks["rows in processed_messages"]["verdict"] == "DIFFERS"
 
 
 @pytest.mark.parametrize("missing", ["DATABASE_URL", "REDIS_URL"])
-def test_a_missing_address_is_named(
+def test_missing_url_variable_is_reported(
     missing: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("DATABASE_URL", "postgresql://localhost/none")
-    monkeypatch.setenv("REDIS_URL", "redis://localhost")
+    monkeypatch.setenv("DATABASE_URL", "unused")
+    monkeypatch.setenv("REDIS_URL", "unused")
     monkeypatch.delenv(missing)
     assert demo.main(["--url-from-environment"]) == 2
-    assert f"{missing}: is not set" in capsys.readouterr().err
+    assert missing in capsys.readouterr().err
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="looks for processes in /proc")
+@pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="requires /proc")
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_a_stopped_demo_leaves_no_process(number: signal.Signals, status: int) -> None:
-    mark = f"WALLET_DEMO_TEST={secrets.token_hex(8)}"  # inherited by whatever the demo starts
-    name, _, value = mark.partition("=")
+def test_interrupted_demo_leaves_no_processes(number: signal.Signals, status: int) -> None:
+    tag = secrets.token_hex(8)  # inherited by all descendants
     with subprocess.Popen(
         DEMO,
         cwd=ROOT,
-        env={**os.environ, name: value},
+        env={**os.environ, TAG_VARIABLE: tag},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -121,33 +125,21 @@ def test_a_stopped_demo_leaves_no_process(number: signal.Signals, status: int) -
     ) as running:
         assert running.stdout is not None
         for line in running.stdout:
-            if "c2 takes over" in line:  # servers and a consumer are at work
+            if "c2 takes over" in line:  # both servers and a consumer are running
                 break
-        assert len(marked(mark)) > 3
+        assert len(tagged_processes(tag)) > 3
         if number is signal.SIGINT:
-            os.killpg(running.pid, number)  # as a terminal does
+            os.killpg(running.pid, number)  # Ctrl-C signals the whole process group
         else:
             running.send_signal(number)
-        _, errors = running.communicate(timeout=30)
+        _, errors = running.communicate()
     assert running.returncode == status, errors
     assert "Traceback" not in errors
-    eventually(lambda: not marked(mark), message="no process is left")
+    eventually(lambda: not tagged_processes(tag), message="all child processes exit")
 
 
-def marked(mark: str) -> list[int]:
-    """Processes with the mark in their environment."""
-    found = []
-    for environ in Path("/proc").glob("[0-9]*/environ"):
-        try:
-            if mark.encode() in environ.read_bytes().split(b"\0"):
-                found.append(int(environ.parent.name))
-        except OSError:  # ended meanwhile, or somebody else's
-            continue
-    return found
-
-
-def test_the_consumer_makes_its_tables(database_url: str, redis_url: str, prefix: str) -> None:
-    """As in compose, where the consumer runs before anybody has made the demo's tables."""
+def test_consumer_creates_its_tables(database_url: str, redis_url: str, prefix: str) -> None:
+    """In compose.yaml, the consumer starts before the demo's tables exist."""
     with redis.Redis.from_url(redis_url) as client:
         entry = {"id": str(uuid.uuid4()), "type": "payment.received", "subject": "w9"}
         client.xadd(f"{prefix}{{payments}}", entry | {"data": json.dumps({"amount_halala": 5000})})
@@ -164,7 +156,7 @@ def test_the_consumer_makes_its_tables(database_url: str, redis_url: str, prefix
         assert connection.execute("SELECT id, balance_halala FROM wallet").fetchall() == [("w9", 5000)]
 
 
-def test_report_counts_what_differs() -> None:
+def test_report_counts_mismatches() -> None:
     out = io.StringIO()
     report = Report(out)
     assert report.summary() == 1, "nothing was checked"

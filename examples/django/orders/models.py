@@ -1,17 +1,17 @@
-"""What the views write, and what the consumer writes."""
+"""Orders, written by the view, and totals, written by the consumer."""
 
 from django.db import models
 
 
 class Order(models.Model):
-    """An order as it was placed."""
+    """A customer's order."""
 
     customer = models.CharField(max_length=100)
     amount_halala = models.PositiveBigIntegerField()
 
 
 class Total(models.Model):
-    """What a customer has ordered; kept by the consumer."""
+    """The sum of a customer's orders, maintained by the consumer."""
 
     customer = models.CharField(max_length=100, primary_key=True)
     amount_halala = models.PositiveBigIntegerField()

@@ -13,7 +13,7 @@ from outbox import Event, record
 @csrf_exempt
 @require_POST
 def place_order(request: HttpRequest) -> JsonResponse:
-    """The order and its event are committed together, or neither is."""
+    """Create an order and record its event in one transaction."""
     customer, amount = request.POST["customer"], int(request.POST["amount_halala"])
     with transaction.atomic():
         order = Order.objects.create(customer=customer, amount_halala=amount)

@@ -1,13 +1,13 @@
-"""The tables of outbox and consumer: with them here, `migrate` makes them, also for Django's tests."""
+"""Create the outbox and consumer tables, including in Django's test database."""
 
 from django.db import migrations
 
 from outbox.migrate import migrate
 
 
-def make(_apps, editor):
+def create_tables(_apps, editor):
     migrate(editor.connection)
 
 
 class Migration(migrations.Migration):
-    operations = [migrations.RunPython(make, migrations.RunPython.noop)]
+    operations = [migrations.RunPython(create_tables, migrations.RunPython.noop)]
