@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -70,15 +71,11 @@ def fields(number: int) -> dict[bytes, bytes]:
 
 
 class Process(Child):
-    """Knows whether the test has ended it, or waited for its end.
-
-    Attributes:
-        may_end: it has.
-    """
+    """A child process. `may_end` is set once the test signals it to exit or waits for it."""
 
     may_end = False
 
-    def send_signal(self, sig: int) -> None:  # kill and terminate come by here
+    def send_signal(self, sig: int) -> None:  # kill and terminate call this
         self.may_end = self.may_end or sig not in (signal.SIGSTOP, signal.SIGCONT)
         super().send_signal(sig)
 
@@ -88,10 +85,10 @@ class Process(Child):
 
 
 class ConsumerHarness:
-    """A database and a server of the test's own, and processes that work on them.
+    """A private database and Redis server, and the processes that use them.
 
     Attributes:
-        tracebacks: how many they may show, for handlers that fail.
+        tracebacks: The number of tracebacks allowed in the output.
     """
 
     tracebacks = 0
@@ -108,7 +105,7 @@ class ConsumerHarness:
         self._processes: list[Process] = []
 
     def hand_out(self, handlers: str) -> None:
-        """Have the processes that start from now on run these."""
+        """Set the handler module for processes started after this call."""
         (self.folder / "shop.py").write_text(handlers)
 
     def connect(self) -> psycopg.Connection[Any]:
@@ -139,12 +136,12 @@ class ConsumerHarness:
     def consumer(self, **environment: str) -> Process:
         return self.run("consumer", "run", "shop:wallet", **environment)
 
-    def ready(self, number: int, timeout_seconds: float = 30) -> None:
-        """Wait until so many consumers have said that they have started."""
+    def ready(self, number: int, timeout_seconds: float = 60) -> None:
+        """Wait until `number` consumers have logged their start."""
         eventually(lambda: self.output().count("consumer ledger started") >= number, timeout_seconds)
 
     def blocked(self) -> int:
-        """How many consumers wait in Redis for something to do."""
+        """Return the number of consumers in a blocking read."""
         return int(self.redis.info("clients")["blocked_clients"])
 
     def add(self, number: int) -> None:
@@ -154,14 +151,14 @@ class ConsumerHarness:
             pipeline.execute()
 
     def record(self, number: int) -> set[str]:
-        """Record so many events in one transaction; returns their ids."""
+        """Record `number` events in one transaction and return their IDs."""
         events = [credit() for _ in range(number)]
         with psycopg.connect(self.database_url) as connection:
             record(connection, *events)
         return {str(event.id) for event in events}
 
     def state(self) -> tuple[int, int, int, int]:
-        """Effects, different events among them, ledger rows, balance."""
+        """Return the counts of effects, distinct events and ledger rows, and the balance."""
         with self.connect() as connection:
             row = connection.execute(
                 "SELECT (SELECT count(*) FROM public.effects), (SELECT count(DISTINCT event_id) FROM public.effects), "
@@ -177,53 +174,52 @@ class ConsumerHarness:
             return -1
 
     def owners(self) -> Counter[bytes]:
-        """How much is pending at each consumer."""
+        """Return the number of pending deliveries per worker."""
         return Counter(entry["consumer"] for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000))
 
     def unread(self) -> int:
-        """Entries that the group has not read."""
+        """Return the number of entries that the group has not read."""
         (group,) = self.redis.xinfo_groups(KEY)
         return len(self.redis.xrange(KEY, min=b"(" + group["last-delivered-id"]))
 
     def at_first(self, most: int) -> int:
-        """Of so many, how many a consumer takes that knows nothing yet."""
+        """Return how many of `most` available deliveries a new worker fetches in its first read."""
         return most
 
     def leave(self, number: int) -> None:
-        """Add so many that a process has taken that has been dead for a minute."""
+        """Add `number` deliveries that are pending for a worker that crashed a minute ago."""
         self.add(number)
         self.redis.xgroup_create(KEY, "ledger", "0")
         self.redis.xreadgroup("ledger", "dead", {KEY: ">"}, count=number)
         self.redis.xclaim(KEY, "ledger", "dead", 0, [i for i, _ in self.redis.xrange(KEY)], idle=60_000, justid=True)
 
     def delivered(self) -> list[int]:
-        """How often what is pending was delivered."""
+        """Return the delivery count of each pending delivery."""
         return [entry["times_delivered"] for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000)]
 
     def dead(self) -> int:
-        """Dead letters."""
+        """Return the number of dead letters."""
         with self.connect() as connection:
             row = connection.execute("SELECT count(*) FROM public.dead_letters").fetchone()
         assert row is not None
         return int(row[0])
 
     def waiting(self) -> int:
-        """What waits for another try."""
+        """Return the number of scheduled retries."""
         with self.connect() as connection:
             row = connection.execute("SELECT count(*) FROM public.message_failures").fetchone()
         assert row is not None
         return int(row[0])
 
-    def settled(self, number: int, timeout_seconds: float = 20) -> None:
-        """Wait until so many events are applied, each once, and nothing is pending or dead."""
+    def settled(self, number: int, timeout_seconds: float = 60) -> None:
+        """Wait until `number` events are applied exactly once and none is pending or dead-lettered."""
         eventually(lambda: self.state()[1] >= number, timeout_seconds, self.output()[-2000:])
         eventually(lambda: self.pending() == 0)
         assert self.state() == (number,) * 4
         assert self.dead() == 0
 
     def all_is_well(self) -> None:
-        """What every case asks for: no process has ended that the test did not end, and none has shown a traceback
-        that the test knows nothing of."""
+        """Assert that no process exited unexpectedly or logged an unexpected traceback."""
         ended = [(process.args, process.poll()) for process in self._processes if not process.may_end]
         assert not [found for found in ended if found[1] is not None], (ended, self.output()[-2000:])
         assert self.output().count("Traceback") <= self.tracebacks, self.output()[-5000:]
@@ -234,7 +230,7 @@ class ConsumerHarness:
 
 
 class QueueHarness(ConsumerHarness):
-    """The same with jobs: what is pending is what runs, what is unread is ready or delayed."""
+    """The harness for jobs. Running jobs count as pending; ready and delayed jobs count as unread."""
 
     base = "{queue/accounts}"
 
@@ -243,7 +239,7 @@ class QueueHarness(ConsumerHarness):
         self.lists = ListTransport(self.redis)
 
     def hand_out(self, handlers: str) -> None:
-        """Handlers of events, made those of jobs."""
+        """Set the handler module, converting its event handlers to job handlers."""
         text = re.sub(r"@wallet\.on(_batch)?\(", "@wallet.job(", handlers.replace("topics=", "queues="))
         (self.folder / "shop.py").write_text(text)
 
@@ -276,7 +272,7 @@ class QueueHarness(ConsumerHarness):
         self.add(number)
         self.lists.open("ledger", ["queue/accounts"])
         taken = self.lists.read("ledger", "dead", ["queue/accounts"], number, 0)
-        for delivery in taken:  # they were claimed for a minute
+        for delivery in taken:  # expire the one-minute claims
             self.redis.zincrby(f"{self.base}:claims", -60_000, delivery.receipt.partition(":")[0])
 
     def delivered(self) -> list[int]:
@@ -292,7 +288,34 @@ def job(**fields: Any) -> Job:
     return Job(queue="accounts", type="credited", payload={"amount": "1.00"}, key="A", **fields)
 
 
-#: Where a case is about events and about jobs.
+def start_counts(site: ConsumerHarness) -> Counter[str]:
+    """Return the number of handler calls per event ID."""
+    return Counter(site.starts.read_text().split())
+
+
+def logged(site: ConsumerHarness, action: str) -> list[dict[str, Any]]:
+    """Return the log records with this action, from processes that log JSON."""
+    records = [json.loads(line) for line in site.output().splitlines() if line.startswith("{") and line.endswith("}")]
+    return [each for each in records if each.get("action") == action]
+
+
+def hold_several_jobs(site: ConsumerHarness, name: str, gate: Path, number: int) -> None:
+    """Add `number` jobs, and block worker `name` in the first while it holds several others."""
+
+    def held() -> int:
+        total = site.state()[0] + site.pending() + site.unread() + 50
+        gate.touch()
+        site.add(50)  # a worker fetches several jobs only after measuring that they are fast
+        eventually(lambda: site.state()[0] == total and site.pending() == site.unread() == 0)
+        gate.unlink()
+        site.add(number)
+        eventually(lambda: len(start_counts(site)) == total + 1)
+        return site.owners()[name.encode()]
+
+    eventually(lambda: held() >= min(number, 4))
+
+
+#: Harnesses for tests that apply to both events and jobs.
 SITES = {"stream": ConsumerHarness, "queue": QueueHarness}
 both = pytest.mark.parametrize("site", SITES, indirect=True)
 

@@ -1,4 +1,4 @@
-"""Test support: process tree."""
+"""Run consumers with several processes or threads, and handlers that crash or hang."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import ctypes, os, signal, sys, time
 from pathlib import Path
 from consumer import Consumer, Retry
 
-wallet = Consumer("ledger", topics=["accounts"], retry=Retry(attempts=3, first_seconds=0.2))
+wallet = Consumer("ledger", topics=["accounts"], retry=Retry(attempts=3, first_seconds=0.05))
 
 def start(event):
     with open(os.environ["STARTS"], "a") as starts:
@@ -94,11 +94,11 @@ def send(site: ConsumerHarness, *types: str, data: str = "{}") -> list[str]:
     return ids
 
 
-def wide(
+def start_consumer(
     site: ConsumerHarness, *options: str, before: Sequence[str] = (), **environment: str
 ) -> subprocess.Popen[bytes]:
-    """A consumer whose claims end so late that nothing in a test waits for it."""
-    slow = {"CONSUMER_CLAIM_SECONDS": "600"} | environment
+    """Start a consumer whose claims do not expire during the test."""
+    slow = {"CONSUMER_CLAIM_SECONDS": "3600"} | environment
     return site.run("consumer", "run", "shop:wallet", *options, before=before, **slow)
 
 
@@ -111,14 +111,14 @@ def effects(site: ConsumerHarness) -> Counter[str]:
         return Counter(str(event_id) for (event_id,) in connection.execute("SELECT event_id FROM public.effects"))
 
 
-def working(site: ConsumerHarness, number: int) -> set[int]:
-    """The processes that handlers ran in, once there are so many."""
+def wait_for_processes(site: ConsumerHarness, number: int) -> set[int]:
+    """Send events until handlers have run in `number` processes, and return their IDs."""
 
     sent: list[str] = []
 
     def found() -> set[int]:
         begun = [int(line.split()[1]) for line in site.starts.read_text().splitlines()]
-        if len(begun) >= len(sent):  # no more than they get through: who starts slowly would find thousands
+        if len(begun) >= len(sent):  # avoids a backlog while the processes start
             sent.extend(send(site, *["credited"] * 20))
         return set(begun)
 

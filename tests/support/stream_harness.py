@@ -1,4 +1,4 @@
-"""Test support: stream harness."""
+"""Run relays and workers in the test process, on Redis streams."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def event(kind: str, payload: Any, **fields: Any) -> Event:
 
 
 class StreamHarness:
-    """One database, one prefix on a server; relays and workers of it, and a look past them."""
+    """Creates relays and workers for one database and key prefix, and inspects both servers."""
 
     def __init__(self, database_url: str, redis_url: str, prefix: str, stack: ExitStack) -> None:
         self.addresses = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
@@ -32,16 +32,16 @@ class StreamHarness:
         self._stack = stack
 
     def relay(self, **options: Any) -> Relay:
-        made = Relay(RelaySettings(**self.addresses, **options))
-        self._stack.callback(made.close)
-        return made
+        relay = Relay(RelaySettings(**self.addresses, **options))
+        self._stack.callback(relay.close)
+        return relay
 
     def worker(self, consumer: Consumer, **options: Any) -> Worker:
         parts = {name: options.pop(name) for name in ("observer", "transport") if name in options}
         short = {"claim_seconds": 0.05, "check_seconds": 0.02, "block_seconds": 0.02}
-        made = Worker(consumer, ConsumerSettings(**self.addresses, **(short | options)), **parts)
-        self._stack.callback(made.close)
-        return made
+        worker = Worker(consumer, ConsumerSettings(**self.addresses, **(short | options)), **parts)
+        self._stack.callback(worker.close)
+        return worker
 
     def key(self, stream: str = TOPIC) -> str:
         return f"{self.addresses['key_prefix']}{{{stream}}}"

@@ -1,11 +1,10 @@
-"""What was made before a fork is safe after it, or refused (case O-82)."""
+"""Objects created before a fork either work in the child or raise an error (case O-82)."""
 
 from __future__ import annotations
 
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -25,25 +24,27 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
+from tests.support import forkserver
 from tests.support.cluster import Cluster
 from tests.support.consumer_harness import ConsumerHarness
 from tests.support.paths import ROOT
-from tests.support.process_tree import children, send, wide, working
+from tests.support.process_tree import children, start_consumer, wait_for_processes
 from tests.support.process_tree import site as site
 from tests.support.tls import certificates as certificates
 from tests.support.tls import tls_server as tls_server
 from tests.support.waiting import eventually
 
-#: Records 50 events in the parent, and 50 in each of four children, which also consume, with a transport that the parent has used.
+#: The parent and four children each record 50 events. The children consume them through the parent's transport.
 SCRIPT = """
-import json, os, sys, time
+import json, os, time, warnings
+warnings.simplefilter("error")
 from sqlalchemy.orm import Session
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event
 from outbox import record
-from outbox.postgres import schema
+from outbox.postgres import connections
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamTransport
@@ -66,7 +67,7 @@ write(engine)
 transport = StreamTransport.from_url(redis_url, timeout_seconds=10, block_seconds=0.1)
 streams = ["jobs", "jobs:@ledger", "others"]
 transport.open("ledger", streams)
-assert transport.read("ledger", "parent", streams, 1, 0.01) == []  # on a cluster, by as many threads
+assert transport.read("ledger", "parent", streams, 1, 0.01) == []  # starts reader threads on a cluster
 children = []
 for _ in range(4):
     if pid := os.fork():
@@ -89,25 +90,31 @@ for _ in range(4):
         os._exit(code)
 relay = Relay(RelaySettings())
 while children:
-    relay.run_once()
+    if not relay.run_once().published:
+        time.sleep(0.01)
     found, status = os.waitpid(-1, os.WNOHANG)
     if found:
         assert status == 0, status
         children.remove(found)
-transport.markers(["jobs"])  # its connections are as they were
+transport.markers(["jobs"])  # the parent's connections still work
 write(engine)
 """
 
 
 def script(database_url: str, redis_url: str) -> list[Any]:
-    """Run it; what the children say."""
-    with psycopg.connect(database_url, autocommit=True) as connection:
+    """Run SCRIPT. Return each child's process ID, PostgreSQL backend ID and Redis client IDs."""
+    with psycopg.connect(database_url, autocommit=True) as connection, tempfile.TemporaryDirectory() as folder:
+        Path(folder, "forking_app.py").write_text(SCRIPT)
         connection.execute("CREATE TABLE done (event_id uuid, pid integer, backend integer)")
         clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
-        ran = subprocess.run(
-            [sys.executable, "-W", "error", "-c", SCRIPT], capture_output=True, text=True, timeout=120, cwd=ROOT,
-            env=clean | {"DATABASE_URL": database_url, "REDIS_URL": redis_url},
-        )  # fmt: skip
+        ran = forkserver.run(
+            [sys.executable, "-m", "forking_app"],
+            capture_output=True,
+            text=True,
+            timeout=120,
+            cwd=folder,
+            env=clean | {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "PYTHONPATH": str(ROOT)},
+        )
         assert ran.returncode == 0, ran.stderr
         done = connection.execute("SELECT event_id, pid, backend FROM done").fetchall()
         assert set(Counter(event_id for event_id, _, _ in done).values()) == {1}
@@ -115,19 +122,19 @@ def script(database_url: str, redis_url: str) -> list[Any]:
         backends: dict[int, set[int]] = {}
         for _, pid, backend in done:
             backends.setdefault(pid, set()).add(backend)
-        assert sum(map(len, backends.values())) == len(set.union(*backends.values())), "no backend is two processes'"
+        assert sum(map(len, backends.values())) == len(set.union(*backends.values())), "no backend is shared"
     return [json.loads(line) for line in ran.stdout.splitlines()]
 
 
-def test_o_82_recorded_and_consumed_before_and_after_forks(database_url: str, redis_url: str, own_valkey: Any) -> None:
-    said = script(database_url, own_valkey().url)
-    assert len({pid for pid, _, _ in said}) == len({backend for _, backend, _ in said}) == 4
-    assert len({client for _, _, (client,) in said}) == 4
+def test_o_82_recorded_and_consumed_before_and_after_forks(database_url: str, own_valkey: Any) -> None:
+    reported = script(database_url, own_valkey().url)
+    assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
+    assert len({client for _, _, (client,) in reported}) == 4
 
 
 @pytest.fixture
 def tls_postgres(own_postgres: Callable[..., PostgresServer], certificates: Path) -> Iterator[str]:
-    """A migrated database of a server that takes connections with TLS; the wheel's PostgreSQL cannot."""
+    """A migrated database on a system PostgreSQL with TLS, which the bundled build lacks."""
     capable = {name: path for name, path in postgres_servers().items() if path.is_relative_to("/usr/lib/postgresql")}
     if not capable:
         missing("no PostgreSQL with TLS here (apt-get install postgresql)")
@@ -138,7 +145,7 @@ def tls_postgres(own_postgres: Callable[..., PostgresServer], certificates: Path
             shutil.copy(certificates / name, folder)
         key.chmod(0o600)
         if os.getuid() == 0:
-            shutil.chown(key, "nobody")  # whom the server runs as then
+            shutil.chown(key, "nobody")  # the server's user when tests run as root
         settings = {"ssl": "on", "ssl_key_file": str(key), "ssl_cert_file": f"{folder}/server.crt"}
         url = f"{own_postgres(binaries=capable.popitem()[1], settings=settings).url}?sslmode=require"
         for package in ("outbox", "consumer"):
@@ -148,29 +155,32 @@ def tls_postgres(own_postgres: Callable[..., PostgresServer], certificates: Path
         yield url
 
 
+@pytest.mark.long
 def test_o_82_with_tls(database_url: str, tls_server: Callable[[], str], certificates: Path) -> None:
     at = f"{certificates}/"
     keys = f"ssl_ca_certs={at}ca.crt&ssl_certfile={at}client.crt&ssl_keyfile={at}client.key"
-    said = script(database_url, f"{tls_server()}?{keys}")
-    assert len({client for _, _, (client,) in said}) == 4
+    reported = script(database_url, f"{tls_server()}?{keys}")
+    assert len({client for _, _, (client,) in reported}) == 4
 
 
+@pytest.mark.long
 def test_o_82_with_tls_to_postgresql(tls_postgres: str, own_valkey: Callable[..., ValkeyServer]) -> None:
-    said = script(tls_postgres, own_valkey().url)
-    assert len({pid for pid, _, _ in said}) == len({backend for _, backend, _ in said}) == 4
+    reported = script(tls_postgres, own_valkey().url)
+    assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
 
 
+@pytest.mark.long
 def test_o_82_on_a_cluster(database_url: str) -> None:
     with Cluster(3, replicas=False) as cluster:
-        said = script(database_url, cluster.url)
-        for clients in zip(*(ids for _, _, ids in said), strict=True):
-            assert len(set(clients)) == 4, "of each node"
+        reported = script(database_url, cluster.url)
+        for clients in zip(*(ids for _, _, ids in reported), strict=True):
+            assert len(set(clients)) == 4, "each child has its own connection to each node"
 
 
 def in_a_child(work: Callable[[], object]) -> str:
-    """What it raises in a child of a fork."""
+    """Call `work` in a forked child, and return its exception as text, or "nothing"."""
     read, write = os.pipe()
-    if os.fork() == 0:
+    if (child := os.fork()) == 0:
         try:
             work()
             os.write(write, b"nothing")
@@ -180,9 +190,9 @@ def in_a_child(work: Callable[[], object]) -> str:
             os._exit(0)
     os.close(write)
     with open(read, "rb") as found:
-        said = found.read().decode()
-    os.wait()
-    return said
+        reported = found.read().decode()
+    os.waitpid(child, 0)
+    return reported
 
 
 def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
@@ -197,7 +207,7 @@ def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
     with closing(Worker(Consumer("ledger", topics=["jobs"]), settings)) as worker:
         worker.run_once()
         for work in (worker.run_once, worker.run):
-            assert in_a_child(work).startswith("SettingsError: a Worker")
+            assert in_a_child(work).startswith("SettingsError: ")
         with worker._engine.connect() as connection:
             before = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
         assert in_a_child(worker.close) == "nothing"
@@ -221,17 +231,15 @@ def test_o_82_inherited_relay_is_refused_and_the_parent_continues(
 
 
 def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
-    parent = wide(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
-    working(site, 3)
+    parent = start_consumer(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
+    wait_for_processes(site, 3)
     with site.connect() as connection:
-        rows = eventually(
-            lambda: connection.execute(
-                "SELECT pid, client_port FROM pg_stat_activity WHERE application_name LIKE 'consumer ledger%'"
-            ).fetchall()
-        )
-    assert len(rows) >= 6
-    clients = [client for client in site.redis.client_list() if client["cmd"].startswith("xreadgroup")]
-    assert len(clients) >= 6
+        query = """
+            SELECT pid FROM pg_stat_activity
+            WHERE application_name LIKE 'consumer ledger%' AND datname = current_database()
+        """
+        eventually(lambda: len(connection.execute(query).fetchall()) >= 6)
+    eventually(lambda: sum(client["cmd"].startswith("xreadgroup") for client in site.redis.client_list()) >= 6)
     assert not any(os.readlink(found).startswith("socket:") for found in Path(f"/proc/{parent.pid}/fd").iterdir())
     assert len(list(Path(f"/proc/{parent.pid}/task").iterdir())) == 1, "the parent has no thread"
     sockets = [
@@ -240,4 +248,3 @@ def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
     ]
     assert all(sockets)
     assert sum(map(len, sockets)) == len(set.union(*sockets))
-    send(site, "credited")

@@ -1,4 +1,4 @@
-"""Measurements that cross from one process to another."""
+"""Forwarding of measurements between processes."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def test_measurements_of_children_reach_one_observer() -> None:
 
 def test_send_does_not_block_on_a_slow_reader() -> None:
     forwarder, seen = Forwarder(), list[Measurement]()
-    for number in range(20_000):  # more than any buffer has room for
+    for number in range(20_000):  # overflows the socket buffer
         forwarder.send(Claimed("wallet", number, 0))
     forwarder.send(Claimed("x" * 100_000, 0, 0))
 
     def observe(measurement: Measurement) -> None:
         seen.append(measurement)
-        raise RuntimeError  # a broken observer gets the next one all the same
+        raise RuntimeError  # a failing observer still receives later measurements
 
     threading.Thread(target=forwarder.receive, args=(observe,), daemon=True).start()
     eventually(lambda: len(seen) > 10)
@@ -51,10 +51,15 @@ def test_send_does_not_block_on_a_slow_reader() -> None:
 @pytest.mark.parametrize("kind", get_args(Measurement), ids=lambda kind: kind.__name__)
 def test_every_measurement_type_is_forwarded(kind: Any) -> None:
     values = {
-        "int": 3, "str": "a", "float": 0.5, "bool": True, "dict[str, int]": {"applied": 2}, "Durations": Durations.of([0.1, 9.0]),
-    }  # fmt: skip
-    made = kind(**{field.name: values[str(field.type).removesuffix(" | None")] for field in fields(kind)})
+        "int": 3,
+        "str": "a",
+        "float": 0.5,
+        "bool": True,
+        "dict[str, int]": {"applied": 2},
+        "Durations": Durations.of([0.1, 9.0]),
+    }
+    measurement = kind(**{field.name: values[str(field.type).removesuffix(" | None")] for field in fields(kind)})
     forwarder, seen = Forwarder(), list[Measurement]()
     threading.Thread(target=forwarder.receive, args=(seen.append,), daemon=True).start()
-    forwarder.send(made)
-    eventually(lambda: seen == [made])
+    forwarder.send(measurement)
+    eventually(lambda: seen == [measurement])

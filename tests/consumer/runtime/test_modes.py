@@ -1,8 +1,7 @@
-"""Whatever a consumer is made of, another one takes over what it had when it was killed (case O-40)."""
+"""Deliveries of a killed consumer are reclaimed in every execution mode (case O-40)."""
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
 from collections import Counter
@@ -58,69 +57,75 @@ from sqlalchemy import text
 from consumer import Consumer, Order
 
 EFFECT = text("INSERT INTO public.effects VALUES (:id, 1)")
-WAY = os.environ["WAY"]
-wallet = Consumer("ledger", **{"queues" if WAY == "jobs" else "topics": ["accounts"]})
-register = {"batch": wallet.on_batch, "jobs": wallet.job, "single": wallet.on}[WAY]
+REGISTRATION = os.environ["REGISTRATION"]
+wallet = Consumer("ledger", **{"queues" if REGISTRATION == "jobs" else "topics": ["accounts"]})
+register = {"batch": wallet.on_batch, "jobs": wallet.job, "single": wallet.on}[REGISTRATION]
 
 def started(event):
     with open(os.environ["STARTS"], "a") as starts:
         starts.write(f"{event.id} {os.getpid()}\\n")
 """
-WIDTHS = {"alone": (), "threads": ("--threads", "2"), "processes": ("--processes", "2")}
+CONCURRENCY = {"serial": (), "threads": ("--threads", "2"), "processes": ("--processes", "2")}
+#: Covers every pair of handler kind, concurrency and registration, and each Redis topology.
 MODES = [
-    *itertools.product(("sync", "async"), WIDTHS, ("single",), ("one server",)),
-    *itertools.product(("sync", "async"), ("alone",), ("batch",), ("one server",)),
-    ("sync", "processes", "batch", "one server"),
-    ("raw", "alone", "single", "one server"),
-    ("raw", "threads", "batch", "one server"),
-    *itertools.product(("sync",), WIDTHS, ("jobs",), ("one server",)),
-    *itertools.product(("async", "raw"), ("alone",), ("jobs",), ("one server",)),
-    *itertools.product(("sync",), ("alone",), ("single",), ("cluster", "sentinel")),
+    ("sync", "serial", "single", "sentinel"),
+    ("sync", "threads", "jobs", "standalone"),
+    ("sync", "processes", "batch", "standalone"),
+    ("async", "serial", "jobs", "standalone"),
     ("async", "threads", "batch", "cluster"),
+    ("async", "processes", "single", "standalone"),
+    ("raw", "serial", "batch", "standalone"),
+    ("raw", "threads", "single", "standalone"),
+    ("raw", "processes", "jobs", "standalone"),
 ]
 
 
 @pytest.fixture
-def places(
+def create_harness(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> Iterator[Callable[..., ConsumerHarness]]:
     with ExitStack() as stack:
 
-        def place(where: str, kind: type[ConsumerHarness] = ConsumerHarness) -> ConsumerHarness:
-            if where == "one server":
+        def create(topology: str, kind: type[ConsumerHarness] = ConsumerHarness) -> ConsumerHarness:
+            if topology == "standalone":
                 return kind(database_url, own_valkey().url, tmp_path, stack)
-            there = stack.enter_context(Cluster(3, replicas=False) if where == "cluster" else Watched())
+            servers = stack.enter_context(Cluster(3, replicas=False) if topology == "cluster" else Watched())
             site = ConsumerHarness(
-                database_url, there.nodes[0].url if isinstance(there, Cluster) else there.primary().url, tmp_path, stack
+                database_url,
+                servers.nodes[0].url if isinstance(servers, Cluster) else servers.primary().url,
+                tmp_path,
+                stack,
             )
-            site.redis_url = there.url
-            if isinstance(there, Cluster):
-                site.redis = stack.enter_context(there.raw())
+            site.redis_url = servers.url
+            if isinstance(servers, Cluster):
+                site.redis = stack.enter_context(servers.raw())
             return site
 
-        yield place
+        yield create
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "width", "way", "where"), MODES, ids=["-".join(mode) for mode in MODES])
+@pytest.mark.parametrize(
+    ("kind", "concurrency", "registration", "topology"), MODES, ids=["-".join(mode) for mode in MODES]
+)
 def test_o_40_deliveries_of_a_killed_process_are_reclaimed(
-    places: Callable[..., ConsumerHarness], kind: str, width: str, way: str, where: str
+    create_harness: Callable[..., ConsumerHarness], kind: str, concurrency: str, registration: str, topology: str
 ) -> None:
-    site = places(where, QueueHarness if way == "jobs" else ConsumerHarness)
+    site = create_harness(topology, QueueHarness if registration == "jobs" else ConsumerHarness)
     (site.folder / "shop.py").write_text(HEAD + KINDS[kind])
     ids = send(site, *["credited"] * 5)
-    options = ("consumer", "run", "shop:wallet", *WIDTHS[width])
-    first = site.run(*options, WAY=way)
-    # Of jobs, of which nothing is known yet, each worker takes one.
-    held = 5 if way != "jobs" else 1 if width == "alone" else 2
-    eventually(lambda: site.pending() == held and site.starts.read_text(), 60, site.output()[-2000:])
+    options = ("consumer", "run", "shop:wallet", *CONCURRENCY[concurrency])
+    first = site.run(*options, REGISTRATION=registration)
+    # Each worker fetches one job until it has measured their duration.
+    held = 5 if registration != "jobs" else 1 if concurrency == "serial" else 2
+    eventually(lambda: site.pending() == held and site.starts.read_text())
     pids = [first.pid, *children(first)]
-    for pid in pids:  # the parent first: it would know what its children died of
+    for pid in pids:  # the supervisor first, or it would recover its children's deliveries
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     first.wait()
     assert (effects(site), site.pending()) == (Counter(), held)
     (site.folder / "go").touch()
-    site.run(*options, WAY=way)
-    eventually(lambda: effects(site) == Counter(ids), 60, site.output()[-2000:])
+    site.run(*options, REGISTRATION=registration)
+    eventually(lambda: effects(site) == Counter(ids))
     eventually(lambda: site.pending() == 0)

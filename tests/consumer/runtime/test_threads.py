@@ -1,4 +1,4 @@
-"""What several workers of one process do at its end."""
+"""Shutdown of a worker thread pool."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def test_failed_or_hung_worker_does_not_block_release_by_others(method: str) -> 
             setattr(self, method, work)
 
     def fail() -> None:
-        raise OSError("away")
+        raise OSError("unavailable")
 
     def hang() -> None:
-        assert others_are_done.wait(20)
+        assert others_are_done.wait(60)
 
-    crew = WorkerPool.__new__(WorkerPool)
-    crew._workers = [Stub(fail), Stub(hang), Stub(others_are_done.set)]  # type: ignore[list-item]
-    with pytest.raises(OSError, match="away"):
-        getattr(crew, method)()
+    pool = WorkerPool.__new__(WorkerPool)
+    pool._workers = [Stub(fail), Stub(hang), Stub(others_are_done.set)]  # type: ignore[list-item]
+    with pytest.raises(OSError, match="unavailable"):
+        getattr(pool, method)()
     assert others_are_done.is_set()

@@ -1,4 +1,4 @@
-"""The thread that renews claims: when it is there, what it survives, what it says."""
+"""The claim renewal thread: lifetime, error handling and logging."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from tests.support.waiting import eventually
 GROUP, NAME = "ledger", "me"
 
 
-class Redis(MemoryTransport):
-    """One that may be away, and counts how often it is asked."""
+class FlakyTransport(MemoryTransport):
+    """Counts renewals, and fails them on demand."""
 
     def __init__(self) -> None:
         super().__init__()
         self.failure: Exception | None = None
-        self.asked = 0
+        self.requests = 0
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        self.asked += 1
+        self.requests += 1
         if self.failure:
             raise self.failure
         return super().renew(group, consumer, deliveries)
 
 
-class Process:
-    """What holds three deliveries, and its claims, which are renewed every few milliseconds."""
+class ClaimHolder:
+    """Holds three deliveries and renews their claims every 10 ms."""
 
     def __init__(self) -> None:
-        self.transport = Redis()
+        self.transport = FlakyTransport()
         for _ in range(3):
             self.transport.add("a", {b"data": b""})
         self.transport.open(GROUP, ["a"])
@@ -44,112 +44,113 @@ class Process:
         self.claims = Claims(self.transport, GROUP, NAME, 0.03, lambda: self.held)
 
     def renewed(self) -> bool:
-        """Whether what is held was renewed after this was called."""
-        before = self.transport.asked
-        eventually(lambda: self.transport.asked > before + 1)
+        """Wait for a complete renewal attempt that starts after this call."""
+        before = self.transport.requests
+        eventually(lambda: self.transport.requests > before + 1)
         return True
 
 
 @pytest.fixture
-def process() -> Iterator[Process]:
-    made = Process()
-    yield made
-    made.claims.close()
+def holder() -> Iterator[ClaimHolder]:
+    holder = ClaimHolder()
+    yield holder
+    holder.claims.close()
 
 
 def threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "renew-claims"]
 
 
-def test_renewal_thread_runs_only_while_deliveries_are_held(process: Process) -> None:
+def test_renewal_thread_runs_only_while_deliveries_are_held(holder: ClaimHolder) -> None:
     assert threads() == []
     for _ in range(3):
-        process.claims.keep()
-        process.claims.keep()
-        assert process.renewed()
+        holder.claims.keep()
+        holder.claims.keep()
+        assert holder.renewed()
         (thread,) = threads()
-        assert thread.daemon, "it keeps no process alive"
-        held, process.held = process.held, []
+        assert thread.daemon
+        held, holder.held = holder.held, []
         eventually(lambda: threads() == [])
-        assert process.claims._thread is None, "`keep` starts another, also while this one is still ending"
-        process.held = held
-    process.claims.keep()
-    process.claims.close()
+        assert holder.claims._thread is None, "`keep` must start a new thread even while the old one exits"
+        holder.held = held
+    holder.claims.keep()
+    holder.claims.close()
     eventually(lambda: threads() == [])
 
 
-def test_renewal_resumes_after_an_outage(process: Process, caplog: pytest.LogCaptureFixture) -> None:
-    process.claims.keep()
-    process.transport.failure = TransportUnavailable("away", "ConnectionError")
-    assert process.renewed()
-    process.transport.failure = RuntimeError("whatever it may be")
-    assert process.renewed()
-    process.transport.hand_back(GROUP, NAME, process.held)  # as old as can be
-    process.transport.failure = None
-    assert process.renewed()
-    assert process.transport.claim(GROUP, "other", "a", 3600, 10).deliveries == []
-    assert "lost claim" not in caplog.text
+def test_renewal_resumes_after_an_outage(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
+    holder.claims.keep()
+    holder.transport.failure = TransportUnavailable("unavailable", "ConnectionError")
+    assert holder.renewed()
+    holder.transport.failure = RuntimeError("unexpected")
+    assert holder.renewed()
+    holder.transport.hand_back(GROUP, NAME, holder.held)  # expires the claims
+    holder.transport.failure = None
+    assert holder.renewed()
+    assert holder.transport.claim(GROUP, "other", "a", 3600, 10).deliveries == []
+    assert "claim_lost" not in [getattr(record, "action", None) for record in caplog.records]
 
 
-def test_lost_claims_are_logged_once_and_not_retaken(process: Process, caplog: pytest.LogCaptureFixture) -> None:
-    def told() -> list[int]:
+def test_lost_claims_are_logged_once_and_not_retaken(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
+    def logged_losses() -> list[int]:
         return [record.__dict__["lost"] for record in caplog.records if record.__dict__.get("action") == "claim_lost"]
 
     caplog.set_level(logging.WARNING)
-    process.transport.ack(GROUP, process.held[2:])
-    process.held = process.held[:2]  # acknowledged is not lost
-    process.transport.claim(GROUP, "other", "a", 0, 1)
-    process.claims.keep()
-    eventually(told)
-    assert process.renewed()
-    assert told() == [1]
-    assert [d.receipt for d in process.transport.renew(GROUP, "other", process.held)] == [process.held[0].receipt]
-    process.transport.claim(GROUP, "other", "a", 0, 10)
-    eventually(lambda: told() == [1, 1])
-    process.transport.claim(GROUP, NAME, "a", 0, 1)  # ours once more
-    assert process.renewed()
-    process.transport.claim(GROUP, "other", "a", 0, 1)
-    eventually(lambda: told() == [1, 1, 1])
+    holder.transport.ack(GROUP, holder.held[2:])
+    holder.held = holder.held[:2]  # an acknowledged delivery is not a lost claim
+    holder.transport.claim(GROUP, "other", "a", 0, 1)
+    holder.claims.keep()
+    eventually(logged_losses)
+    assert holder.renewed()
+    assert logged_losses() == [1]
+    assert [d.receipt for d in holder.transport.renew(GROUP, "other", holder.held)] == [holder.held[0].receipt]
+    holder.transport.claim(GROUP, "other", "a", 0, 10)
+    eventually(lambda: logged_losses() == [1, 1])
+    holder.transport.claim(GROUP, NAME, "a", 0, 1)  # regain one claim
+    assert holder.renewed()
+    holder.transport.claim(GROUP, "other", "a", 0, 1)
+    eventually(lambda: logged_losses() == [1, 1, 1])
 
 
-def test_released_deliveries_are_not_renewed(process: Process) -> None:
-    process.claims.keep()
-    assert process.renewed()
-    back, process.held = process.held, process.held[:1]
-    process.claims.release(back[1:])
-    assert process.renewed()
-    assert process.transport.claim(GROUP, "other", "a", 3600, 10).deliveries != []
-    assert process.transport.renew(GROUP, NAME, back) == back[:1]
+def test_released_deliveries_are_not_renewed(holder: ClaimHolder) -> None:
+    holder.claims.keep()
+    assert holder.renewed()
+    deliveries, holder.held = holder.held, holder.held[:1]
+    holder.claims.release(deliveries[1:])
+    assert holder.renewed()
+    assert holder.transport.claim(GROUP, "other", "a", 3600, 10).deliveries != []
+    assert holder.transport.renew(GROUP, NAME, deliveries) == deliveries[:1]
 
 
-def test_forked_child_has_no_renewal_thread(process: Process) -> None:
-    process.claims.keep()
-    assert process.renewed()
+def test_forked_child_has_no_renewal_thread(holder: ClaimHolder) -> None:
+    holder.claims.keep()
+    assert holder.renewed()
     child = os.fork()
     if not child:
         os._exit(0 if threads() == [] else 1)
     assert os.waitpid(child, 0)[1] == 0
-    assert process.renewed()
+    assert holder.renewed()
 
 
-def test_close_stops_renewal(process: Process) -> None:
-    process.claims.close()
-    process.claims._renew()
-    assert process.transport.asked == 0
+def test_close_stops_renewal(holder: ClaimHolder) -> None:
+    holder.claims.close()
+    holder.claims._renew()
+    assert holder.transport.requests == 0
 
 
 def test_long_pending_list_is_scanned_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each stream from where its last page ended."""
-    transport, asked = MemoryTransport(), []
+    """Each stream has its own cursor."""
+    transport, requests = MemoryTransport(), []
     cursors = iter(["5-0", None, None, None])
 
     def claim(
         group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
-        asked.append((stream, cursor))
+        requests.append((stream, cursor))
         return Claim([], [], next(cursors))
 
     monkeypatch.setattr(transport, "claim", claim)
-    recovery = PendingScanner(transport, GROUP, NAME, 60)
-    assert [recovery.claim(["a", "b"], 10)[2] for _ in range(2)] == [True, False], "whether there may be more"
-    assert asked == [("a", None), ("b", None), ("a", "5-0"), ("b", None)]
+    scanner = PendingScanner(transport, GROUP, NAME, 60)
+    has_more = [scanner.claim(["a", "b"], 10)[2] for _ in range(2)]
+    assert has_more == [True, False]
+    assert requests == [("a", None), ("b", None), ("a", "5-0"), ("b", None)]

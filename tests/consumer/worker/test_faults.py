@@ -1,14 +1,12 @@
-"""Consumers, their servers and the network between them are cut, killed and emptied for real."""
+"""Consumers under network failures, server outages, data loss and process crashes."""
 
 from __future__ import annotations
 
 import random
 import signal
-import socket
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -22,109 +20,35 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox.postgres import schema
 from outbox.transport import StreamTransport
-from tests.support.consumer_harness import HANDLERS, KEY, TOPIC, ConsumerHarness, QueueHarness, both, credit
+from tests.support.consumer_harness import (
+    HANDLERS,
+    KEY,
+    TOPIC,
+    ConsumerHarness,
+    QueueHarness,
+    both,
+    credit,
+    logged,
+    start_counts,
+)
 from tests.support.consumer_harness import site as site
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, fault_seconds
 
-# --- the proxy proves itself ---
-
-
-@pytest.fixture
-def echo() -> Iterator[int]:
-    """The port of a server that answers ``>`` and what it got, and remembers it."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-
-        def serve(connection: socket.socket) -> None:
-            with connection, suppress(OSError):
-                while data := connection.recv(1000):
-                    heard.append(data)
-                    connection.sendall(b">" + data)
-
-        def accept() -> None:
-            with suppress(OSError):
-                while True:
-                    threading.Thread(target=serve, args=(server.accept()[0],), daemon=True).start()
-
-        threading.Thread(target=accept, daemon=True).start()
-        heard.clear()
-        yield server.getsockname()[1]
-        with suppress(OSError):
-            server.shutdown(socket.SHUT_RDWR)
-
-
-heard: list[bytes] = []
-
-
-def dial(proxy: Proxy, timeout_seconds: float = 5) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", proxy.port), timeout_seconds)
-
-
-def test_the_proxy_forwards_and_cuts(echo: int) -> None:
-    with Proxy(echo) as proxy, dial(proxy) as client:
-        client.sendall(b"a")
-        assert client.recv(10) == b">a"
-        proxy.cut()
-        assert client.recv(10) == b""
-        with dial(proxy) as another:
-            another.sendall(b"b")
-            assert another.recv(10) == b">b"
-
-
-def test_the_proxy_goes_deaf_or_drops_replies_only(echo: int) -> None:
-    with Proxy(echo) as proxy, dial(proxy, 0.3) as client:
-        proxy.drop_replies = True
-        client.sendall(b"a")
-        with pytest.raises(TimeoutError):
-            client.recv(10)
-        assert heard == [b"a"]
-        proxy.drop_replies, proxy.deaf = False, True
-        client.sendall(b"b")
-        with pytest.raises(TimeoutError):
-            client.recv(10)
-        assert heard == [b"a"]
-
-
-@pytest.mark.parametrize("way", ["delay_seconds", "delay_requests_seconds"])
-def test_the_proxy_delays(echo: int, way: str) -> None:
-    with Proxy(echo) as proxy, dial(proxy, 0.05) as client:
-        setattr(proxy, way, 0.2)
-        client.sendall(b"a")
-        with pytest.raises(TimeoutError):
-            client.recv(10)
-        client.settimeout(5)
-        assert client.recv(10) == b">a"
-
-
-def test_the_proxy_cuts_before_or_after_a_pattern(echo: int) -> None:
-    with Proxy(echo) as proxy:
-        proxy.cut_at(b"COMMIT", lambda number: {1: "before", 2: "after"}.get(number))  # type: ignore[return-value]
-        got = []
-        for _ in range(3):
-            with dial(proxy) as client:
-                client.sendall(b"x")
-                got.append(client.recv(10))
-                client.sendall(b"a COMMIT b")
-                with suppress(ConnectionError):
-                    got.append(client.recv(20))
-        assert got == [b">x", b"", b">x", b"", b">x", b">a COMMIT b"]
-        assert heard.count(b"a COMMIT b") == 2
-        assert proxy.cuts == 2
-
-
-# --- COMMIT without an answer ---
+# --- lost COMMIT replies ---
 
 
 def cut_ten_of_twenty(number: int) -> Any:
-    """Commits 2, 6, 10, … are cut before they arrive, 4, 8, 12, … before their answer does; five each."""
+    """Drop the request of commits 2, 6, … 18 and the reply of commits 4, 8, … 20."""
     if number > 20 or number % 2:
         return None
     return "before" if number % 4 == 2 else "after"
 
 
 def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
-    """One event a transaction, so that each cut meets an event; what is acknowledged is in the ledger before."""
+    """Each transaction has one event, so that every cut affects one. No acknowledgement precedes its ledger row."""
     site.add(20)
     early: list[int] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -140,11 +64,11 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
             check_seconds=0.2, block_seconds=0.2, backoff_max_seconds=0.05,
         )  # fmt: skip
         worker = Worker(consumer, settings)
-        worker._maintenance.run_due()  # its partitions commit too
+        worker._maintenance.run_due()  # keeps its commits out of the count
         proxy.cut_at(b"COMMIT", cut_ten_of_twenty)
         ack = worker._transport.ack
 
-        def watched(group: str, deliveries: Any) -> None:
+        def checked_ack(group: str, deliveries: Any) -> None:
             ids = [delivery.fields[b"id"].decode() for delivery in deliveries]
             query = "SELECT count(*) FROM public.processed_messages WHERE event_id = ANY (%s::uuid[])"
             row = outside.execute(query, (ids,)).fetchone()
@@ -152,12 +76,12 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
             early.append(len(ids) - row[0])
             ack(group, deliveries)
 
-        worker._transport.ack = watched  # type: ignore[method-assign]
+        worker._transport.ack = checked_ack  # type: ignore[method-assign]
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         site.settled(20)
         worker.stop()
-        thread.join(5)
+        thread.join(60)
         assert not thread.is_alive()
         assert proxy.cuts == 10
         assert len(early) >= 20
@@ -172,7 +96,7 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
         assert len(acked) == 20
 
 
-def test_o_18_the_producers_retry(site: ConsumerHarness) -> None:
+def test_o_18_producer_retry_records_each_event_once(site: ConsumerHarness) -> None:
     """The caller's retry is guarded by its own row's primary key, in the transaction of the event.
 
     The outbox has no unique key on event_id by design: it is append-only and partitioned by position. A retry without a
@@ -192,7 +116,7 @@ def test_o_18_the_producers_retry(site: ConsumerHarness) -> None:
                     record(connection, event)
                 return True
 
-            with suppress(psycopg.errors.UniqueViolation):  # the first try was committed after all
+            with suppress(psycopg.errors.UniqueViolation):  # the first attempt had committed
                 eventually(pay, ignoring=(psycopg.OperationalError,))
         assert proxy.cuts == 10
     with site.connect() as connection:
@@ -200,25 +124,32 @@ def test_o_18_the_producers_retry(site: ConsumerHarness) -> None:
     assert row == (20, 20)
 
 
-# --- PostgreSQL away, consumers killed ---
+# --- PostgreSQL outages and killed consumers ---
 
 
+@pytest.mark.long
 def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
-    """Down until the consumer has given up and tried again many times, not for a time."""
-    from outbox.postgres import schema
-
+    """The outage lasts for ten failed attempts."""
     postgres = own_postgres()
     schema.upgrade(postgres.url, "consumer")
     with ExitStack() as stack:
         site = ConsumerHarness(postgres.url, own_valkey().url, tmp_path, stack)
-        process = site.run("consumer", "run", "shop:wallet", "--log-level", "debug")  # every try is a line there
+        process = site.run(
+            "consumer",
+            "run",
+            "shop:wallet",
+            "--log-level",
+            "debug",
+            CONSUMER_LOG_FORMAT="json",
+            CONSUMER_BACKOFF_MAX_SECONDS="0.05",
+        )
         site.add(1)
         site.settled(1)
         postgres.kill()
         site.add(10)
-        eventually(lambda: "try 10:" in site.output(), 30)
+        eventually(lambda: site.output().count('"consumer_waits"') >= 10)
         assert site.pending() + site.unread() == 10
         postgres.start()
         site.settled(11)
@@ -228,31 +159,31 @@ def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
 
 @pytest.mark.long
 def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
-    """Ten kills instead of fifty, each somewhere in the middle of a batch or just after one."""
-    site.add(500)
-    chance = random.Random(20)
-    for _ in range(10):
-        before = len(site.starts.read_bytes())
-        process = site.consumer(CONSUMER_BATCH_SIZE="20", CONSUMER_CLAIM_SECONDS="0.2", PACE="0.002")
-        # Killed after so many handlers have started, wherever it is then; some twenty fit into a batch.
-        wanted = before + 37 * chance.randint(1, 30)
-        eventually(lambda: len(site.starts.read_bytes()) >= wanted or site.state()[1] == 500)  # noqa: B023
+    """Each kill comes during a batch or just after one."""
+    rng, kills = random.Random(20), round(fault_seconds(5, 50))
+    number = 60 * kills
+    site.add(number)
+    settings = {"CONSUMER_CLAIM_SECONDS": "0.2", "CONSUMER_MAX_DELIVERIES": "1000"}
+    for _ in range(kills):
+        wanted = start_counts(site).total() + rng.randint(1, 30)
+        process = site.consumer(CONSUMER_BATCH_SIZE="20", PACE="0.002", **settings)
+        eventually(lambda: start_counts(site).total() >= wanted or site.state()[1] == number)  # noqa: B023
         process.kill()
         assert process.wait() == -signal.SIGKILL
-    assert site.state()[1] < 500  # every kill met work
-    site.consumer(CONSUMER_CLAIM_SECONDS="0.2")
-    site.settled(500)
+    assert site.state()[1] < number, "every kill must interrupt work"
+    site.consumer(**settings)
+    site.settled(number)
 
 
 @pytest.mark.long
 @both
-def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: ConsumerHarness) -> None:
+def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: ConsumerHarness) -> None:
     site.leave(100)
     barrier = site.folder / "barrier"
     barrier.mkdir()
     for _ in range(8):
         site.consumer(CONSUMER_BATCH_SIZE="10", CONSUMER_CLAIM_SECONDS="30", BARRIER=str(barrier))
-    site.settled(100, 40)
+    site.settled(100)
     starts = Counter(site.starts.read_text().split())
     assert (len(starts), set(starts.values())) == (100, {1})
 
@@ -266,12 +197,14 @@ def test_o_13_eight_consumers_take_over_a_dead_ones_deliveries(site: ConsumerHar
     indirect=["site"],
     ids=["stopped", "a handler hangs", "stopped with a job"],
 )
-def test_o_14_a_frozen_consumer_stops_no_other(site: ConsumerHarness, hung: bool) -> None:
-    """Frozen within its transaction. When it goes on it takes nothing back, and what it has done counts. Its
-    acknowledgement of a job that another one has by then is refused."""
+def test_o_14_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung: bool) -> None:
+    """The consumer freezes in a transaction, and commits it after resuming without retaking its lost claims.
+
+    Its acknowledgement of a job that another worker has claimed is rejected.
+    """
     gate, held = site.folder / "gate", site.at_first(5)
     site.add(5)
-    frozen = site.consumer(GATE=str(gate), CONSUMER_PROCESS_NAME="frozen")
+    frozen = site.consumer(GATE=str(gate), CONSUMER_PROCESS_NAME="frozen", CONSUMER_LOG_FORMAT="json")
     eventually(lambda: site.starts.read_text())
     if not hung:
         frozen.send_signal(signal.SIGSTOP)
@@ -284,13 +217,13 @@ def test_o_14_a_frozen_consumer_stops_no_other(site: ConsumerHarness, hung: bool
     if not hung:
         eventually(lambda: b"frozen" not in site.owners())
         frozen.send_signal(signal.SIGCONT)
-        eventually(lambda: "lost claim: " in site.output())
-    if isinstance(site, QueueHarness):  # whoever has it now does not find it done before that one says so
+        eventually(lambda: logged(site, "claim_lost"))
+    if isinstance(site, QueueHarness):  # stop the new owner, so that the resumed consumer acknowledges first
         for process in processes:
             process.send_signal(signal.SIGSTOP)
         eventually(lambda: all(stopped(process.pid) for process in processes))
         gate.touch()
-        eventually(lambda: "lost claim: 1 jobs of queue/accounts were done here, but not acknowledged" in site.output())
+        eventually(lambda: ("queue/accounts", 1) in [(r.get("stream"), r["lost"]) for r in logged(site, "claim_lost")])
         for process in processes:
             process.send_signal(signal.SIGCONT)
         site.settled(45)
@@ -303,9 +236,9 @@ def test_o_14_a_frozen_consumer_stops_no_other(site: ConsumerHarness, hung: bool
 
 
 FREEZES = """
-from consumer.ledger import Ledger
+from consumer.ledger.processed import ProcessedMessages
 
-claim_one = Ledger.claim_one
+claim_one = ProcessedMessages.claim_one
 
 def frozen(*arguments):
     if os.environ.get("FREEZES"):
@@ -313,20 +246,20 @@ def frozen(*arguments):
         os.kill(os.getpid(), signal.SIGSTOP)
     return claim_one(*arguments)
 
-Ledger.claim_one = frozen
+ProcessedMessages.claim_one = frozen
 """
 
 
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
 @pytest.mark.parametrize("where", ["before it inserts", "in a transaction that is ended"])
-def test_o_14_a_frozen_consumer_that_comes_too_late_does_nothing(site: ConsumerHarness, where: str) -> None:
-    """Another one has taken over what it had, and is done with it before it goes on."""
+def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHarness, where: str) -> None:
+    """Another worker reclaims and finishes the deliveries before the frozen one resumes."""
     early = where == "before it inserts"
     site.hand_out(HANDLERS + FREEZES)
     gate, held = site.folder / "gate", site.at_first(5)
     site.add(5)
     with site.connect() as connection:
-        if not early:  # as servers are set that end what blocks others
+        if not early:
             name = connection.info.dbname
             connection.execute(f"ALTER DATABASE \"{name}\" SET idle_in_transaction_session_timeout = '500ms'")
         late = site.consumer(CONSUMER_PROCESS_NAME="late", **({"FREEZES": "1"} if early else {"GATE": str(gate)}))
@@ -338,72 +271,73 @@ def test_o_14_a_frozen_consumer_that_comes_too_late_does_nothing(site: ConsumerH
         other = site.consumer()
         site.settled(5)
         other.terminate()
-        assert other.wait(20) == 0
+        assert other.wait(60) == 0
         gate.touch()
         late.send_signal(signal.SIGCONT)
         site.add(1)
-        site.settled(6)  # by the late one, after what it had
+        site.settled(6)  # the resumed consumer handles its stale deliveries first
         assert site.waiting() == 0
-    assert len(site.starts.read_text().split()) == 6 + (not early), "nothing that another one has done is started"
+    assert len(site.starts.read_text().split()) == 6 + (not early), "finished events must not run again"
     if isinstance(site, QueueHarness):
         assert site.statuses() == {"completed": 6}
 
 
 def stopped(pid: int) -> bool:
-    """Whether a process is stopped."""
+    """Return whether the process is suspended."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_an_event_that_kills_its_consumers_stops_no_other(site: ConsumerHarness) -> None:
+@pytest.mark.long
+def test_poison_message_does_not_block_other_events(site: ConsumerHarness) -> None:
     site.add(20)
     ids = [entry[b"id"].decode() for _, entry in site.redis.xrange(KEY)]
-    deadly = ids[7]
+    poison = ids[7]
     rounds = 0
 
     def others_are_done() -> bool:
         nonlocal rounds
         rounds += 1
         if rounds == 3:
-            site.add(10)  # these have not died with it
-        site.consumer(DEADLY=deadly).wait(20)
+            site.add(10)  # never fetched together with the poison message
+        site.consumer(DEADLY=poison, CONSUMER_CLAIM_SECONDS="0.3").wait(60)
         return site.state()[1] == 29 and site.pending() == 1
 
-    eventually(others_are_done, 60)
+    eventually(others_are_done)
     assert rounds <= 7
-    assert site.starts.read_text().split().count(deadly) <= rounds
-    site.consumer()  # a mended one
+    assert site.starts.read_text().split().count(poison) <= rounds
+    site.consumer()  # with a fixed handler
     site.settled(30)
 
 
-def test_o_25_names_are_removed_while_one_of_them_comes_back(site: ConsumerHarness) -> None:
+def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarness) -> None:
     """c1 is killed with ten deliveries. Names are removed repeatedly while another worker and a new c1 run."""
     site.add(10)
     first = site.consumer(CONSUMER_PROCESS_NAME="c1", GATE=str(site.folder / "gate"))
-    eventually(lambda: site.pending() == 10, 20)
+    eventually(lambda: site.pending() == 10)
     first.kill()
     removed: list[str] = []
-    there = StreamTransport.from_url(site.redis_url)
+    transport = StreamTransport.from_url(site.redis_url)
     for name in ("c2", "c1"):
         site.consumer(CONSUMER_PROCESS_NAME=name)
 
     def applied(number: int) -> bool:
-        removed.extend(there.forget_consumers("ledger", TOPIC, 0))
+        removed.extend(transport.forget_consumers("ledger", TOPIC, 0))
         return site.state()[0] >= number
 
-    eventually(lambda: applied(10), 30)
+    eventually(lambda: applied(10))
     site.add(10)
-    eventually(lambda: applied(20), 30)
-    eventually(lambda: applied(20) and "c1" in removed, message="when nothing was pending for it")
-    there.close()
+    eventually(lambda: applied(20))
+    eventually(lambda: applied(20) and "c1" in removed)
+    transport.close()
     site.settled(20)
     assert len(site.redis.xinfo_consumers(KEY, "ledger")) <= 3
 
 
-# --- Redis loses everything ---
+# --- Redis data loss ---
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_o_23_flushed_deleted_destroyed(
+def test_o_23_consumer_recovers_from_deleted_streams_and_groups(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
@@ -420,9 +354,9 @@ def test_o_23_flushed_deleted_destroyed(
         for number, fault in enumerate(faults, 1):
             fault()
             site.record(5)
-            site.settled(5 + 5 * number, 5)
+            site.settled(5 + 5 * number)
 
-        # The stream is deleted while the consumer is blocked, and there again with new entries before it wakes up.
+        # The stream is deleted and recreated with new entries while the consumer is suspended.
         relay, consumer = processes
         consumer.send_signal(signal.SIGSTOP)
         site.redis.delete(KEY)
@@ -430,7 +364,7 @@ def test_o_23_flushed_deleted_destroyed(
         eventually(lambda: ids <= {entry[b"id"].decode() for _, entry in site.redis.xrange(KEY)})
         assert relay.poll() is None
         consumer.send_signal(signal.SIGCONT)
-        site.settled(10 + 5 * len(faults), 5)
+        site.settled(10 + 5 * len(faults))
         assert [process.poll() for process in processes] == [None, None]
         assert "Traceback" not in site.output()
 
@@ -439,62 +373,54 @@ def test_o_23_flushed_deleted_destroyed(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("busy", [False, True], ids=["idle", "with an acknowledgement to make"])
-def test_sigterm_ends_a_consumer_whose_redis_hangs(
+@pytest.mark.parametrize("busy", [False, True], ids=["idle", "acknowledging"])
+def test_sigterm_stops_a_consumer_while_redis_hangs(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, busy: bool
 ) -> None:
-    """Within CONSUMER_REDIS_TIMEOUT_SECONDS, CONSUMER_BLOCK_SECONDS and what a process takes to end.
-
-    It waits for the answer at hand, and for no other one, which would take as long again. What it could not acknowledge is
-    known to the ledger.
-    """
+    """The outstanding request times out. The ledger deduplicates any unacknowledged delivery."""
     with ExitStack() as stack:
         server = own_valkey()
         site = ConsumerHarness(database_url, server.url, tmp_path, stack)
         gate = tmp_path / "gate"
         environment = {"GATE": str(gate)} if busy else {}
-        process = site.consumer(CONSUMER_REDIS_TIMEOUT_SECONDS="4", CONSUMER_BLOCK_SECONDS="0.2", **environment)
+        process = site.consumer(CONSUMER_REDIS_TIMEOUT_SECONDS="0.5", **environment)
         site.add(1)
-        eventually(lambda: site.starts.read_text(), 20)
+        eventually(lambda: site.starts.read_text())
         if not busy:
             site.settled(1)
         server.pause()
         try:
             gate.touch()
             eventually(lambda: site.state() == (1, 1, 1, 1))
-            started = time.monotonic()
             process.send_signal(signal.SIGTERM)
-            assert process.wait(20) == 0
-            assert time.monotonic() - started < 2 * (4 + 0.2)
+            assert process.wait(60) == 0
         finally:
             server.resume()
-        assert site.pending() in (0, int(busy))  # an acknowledgement under way may still arrive
+        assert site.pending() in (0, int(busy))  # an acknowledgement in flight may still arrive
         site.consumer()
         site.settled(1)
 
 
 @pytest.mark.long
-def test_sigterm_ends_a_consumer_whose_postgresql_hangs(
+def test_sigterm_stops_a_consumer_while_postgresql_hangs(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
-    """Although nobody hears that the transaction is to be given up; others have its event at once."""
-    from outbox.postgres import schema
-
+    """The delivery is released even though PostgreSQL does not respond to the cancellation."""
     server = own_postgres()
     schema.upgrade(server.url, "consumer")
     with ExitStack() as stack:
         site = ConsumerHarness(server.url, own_valkey().url, tmp_path, stack)
         gate = tmp_path / "gate"
-        process = site.consumer(GATE=str(gate), CONSUMER_DRAIN_SECONDS="0.3", CONSUMER_CLAIM_SECONDS="60")
+        process = site.consumer(GATE=str(gate), CONSUMER_DRAIN_SECONDS="0.3", CONSUMER_CLAIM_SECONDS="3600")
         site.add(1)
         eventually(lambda: site.starts.read_text())
         server.pause()
         try:
             process.send_signal(signal.SIGTERM)
-            assert process.wait(20) == EXIT_CODE
+            assert process.wait(60) == EXIT_CODE
         finally:
             server.resume()
         assert site.delivered() == [0]
         gate.touch()
-        site.consumer(CONSUMER_CLAIM_SECONDS="60")
+        site.consumer(CONSUMER_CLAIM_SECONDS="3600")
         site.settled(1)

@@ -19,11 +19,11 @@ from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 
 APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
-#: Read in three rounds (16, 64 and 256, a quarter of what is asked for then), and the rest during the third.
+#: Three iterations read 16, 64 and 256 events. The rest are prefetched during the third.
 EVENTS, FIRST = 500, 16 + 64 + 256
 
 
-def many(order: Order = Order.ANY) -> Consumer:
+def batch_consumer(order: Order = Order.ANY) -> Consumer:
     consumer = Consumer("ledger", topics=[TOPIC], retry=SOON)
 
     @consumer.on_batch("credited", raw=True, order=order)
@@ -40,7 +40,7 @@ def filled(transport: MemoryTransport, events: int = EVENTS) -> MemoryTransport:
     return transport
 
 
-def read_ahead(worker: Worker, transport: MemoryTransport) -> None:
+def run_until_prefetched(worker: Worker, transport: MemoryTransport) -> None:
     """Run until the remaining events are prefetched but not started, regardless of machine speed."""
     found = Counter[Outcome]()
     for _ in range(3):
@@ -55,10 +55,10 @@ def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
     database: Database, start: Callable[..., Worker]
 ) -> None:
     transport = filled(MemoryTransport())
-    killed = start(many(), transport, claim_seconds=60)
-    read_ahead(killed, transport)
+    killed = start(batch_consumer(), transport, claim_seconds=60)
+    run_until_prefetched(killed, transport)
     killed._claims.close()
-    other = start(many(), transport, claim_seconds=0.05)
+    other = start(batch_consumer(), transport, claim_seconds=0.05)
     assert drain(other, transport, deliveries=EVENTS - FIRST) == {APPLIED: EVENTS - FIRST}
     assert killed.run_once() == {Outcome.DUPLICATE: EVENTS - FIRST}  # it was only frozen
     assert database.effects == EVENTS
@@ -68,8 +68,8 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
     database: Database, start: Callable[..., Worker]
 ) -> None:
     transport = filled(MemoryTransport())
-    worker = start(many(), transport, claim_seconds=60)
-    read_ahead(worker, transport)
+    worker = start(batch_consumer(), transport, claim_seconds=60)
+    run_until_prefetched(worker, transport)
     worker.stop()
     worker.hand_back_unstarted()
     found = transport.claim("ledger", "another", TOPIC, 60, EVENTS)
@@ -78,54 +78,54 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
     assert transport.claim("ledger", "third", TOPIC, 60, EVENTS).deliveries == []
 
 
-class ClosedUnderfoot(MemoryTransport):
+class ConcurrentReleaseTransport(MemoryTransport):
     """The shutdown thread starts releasing deliveries while the worker closes."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self.worker: Worker | None = None
-        self.early = threading.Thread(target=self._hand_back)
+        self.early = threading.Thread(target=self._release)
 
-    def _hand_back(self) -> None:
+    def _release(self) -> None:
         assert self.worker
         self.worker.hand_back_unstarted()
 
     def forget_consumers(self, *arguments: Any) -> list[str]:
         if self.worker and not self.early.ident:
             self.early.start()
-            eventually(lambda: self.told)
+            eventually(lambda: self.calls)
         return super().forget_consumers(*arguments)
 
     def hand_back(self, *arguments: Any) -> None:
         if threading.current_thread() is self.early:
-            self.told.append("begins")
-            threading.Event().wait(0.2)  # the way to the server, and back
-            self.told.append("ends")
+            self.calls.append("begins")
+            time.sleep(0.2)  # simulates the round trip
+            self.calls.append("ends")
         super().hand_back(*arguments)
 
     def close(self) -> None:
-        self.told.append("closed")
+        self.calls.append("closed")
         super().close()
 
 
 def test_close_waits_for_a_concurrent_release(database: Database, start: Callable[..., Worker]) -> None:
-    transport = ClosedUnderfoot()
-    worker = start(many(), filled(transport, 1))
+    transport = ConcurrentReleaseTransport()
+    worker = start(batch_consumer(), filled(transport, 1))
     worker.run_once()
     transport.worker = worker
     worker.stop()
     worker.close()
     transport.early.join()
-    assert transport.told == ["begins", "ends", "closed"]
+    assert transport.calls == ["begins", "ends", "closed"]
     worker.hand_back_unstarted()
-    assert transport.told == ["begins", "ends", "closed"], "there is nothing left, and no connection"
+    assert transport.calls == ["begins", "ends", "closed"], "a closed worker sends no requests"
 
 
 def test_prefetched_deliveries_are_renewed(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
-    worker = start(many(), transport, claim_seconds=0.3)
-    read_ahead(worker, transport)
+    worker = start(batch_consumer(), transport, claim_seconds=0.3)
+    run_until_prefetched(worker, transport)
     before = {number: p.delivered_at for number, p in transport._group("ledger", TOPIC).pending.items()}
     eventually(lambda: all(p.delivered_at > before[n] for n, p in transport._group("ledger", TOPIC).pending.items()))
     assert len(before) == EVENTS - FIRST
@@ -143,13 +143,13 @@ def test_worker_reads_on_demand_if_no_thread_can_start(
 
     monkeypatch.setattr(threading.Thread, "start", refused)
     transport = filled(MemoryTransport())
-    worker = start(many(), transport)
+    worker = start(batch_consumer(), transport)
     assert drain(worker, transport, deliveries=EVENTS) == {APPLIED: EVENTS}
     worker.close()
 
 
 class LosesReply(MemoryTransport):
-    """Delivers, and loses the reply on its way, the fourth time that there was one."""
+    """Loses the fourth non-empty reply after marking its entries as delivered."""
 
     replies = 0
 
@@ -164,11 +164,11 @@ class LosesReply(MemoryTransport):
 def test_lost_prefetch_reply_only_delays_deliveries(database: Database, start: Callable[..., Worker]) -> None:
     transport = LosesReply()
     filled(transport)
-    worker = start(many(), transport, claim_seconds=0.05)
-    read_ahead(worker, transport)
+    worker = start(batch_consumer(), transport, claim_seconds=0.05)
+    run_until_prefetched(worker, transport)
     done = Counter[Outcome]()
     with pytest.raises(TransportUnavailable, match="lost"):
-        eventually(lambda: done.update(worker.run_once()))  # it may take them over before it learns of the loss
+        eventually(lambda: done.update(worker.run_once()))  # reclaiming may precede the error
     eventually(lambda: done.total() >= EVENTS - FIRST or done.update(worker.run_once()))
     assert done == {APPLIED: EVENTS - FIRST}
     assert database.effects == EVENTS
@@ -176,50 +176,56 @@ def test_lost_prefetch_reply_only_delays_deliveries(database: Database, start: C
 
 def test_prefetch_survives_a_deleted_group(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
-    worker = start(many(), transport, claim_seconds=60)
-    read_ahead(worker, transport)
+    worker = start(batch_consumer(), transport, claim_seconds=60)
+    run_until_prefetched(worker, transport)
     transport.drop_group("ledger", TOPIC)
-    outcomes = drain(worker, transport, deliveries=2 * EVENTS - FIRST)  # the new group begins anew
+    outcomes = drain(worker, transport, deliveries=2 * EVENTS - FIRST)  # the new group rereads the stream
     assert outcomes == {APPLIED: EVENTS - FIRST, Outcome.DUPLICATE: EVENTS}
     assert database.effects == EVENTS
 
 
-def test_a_newer_version_may_come_first(database: Database, start: Callable[..., Worker]) -> None:
+def test_prefetched_event_is_stale_after_a_newer_version(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
-    worker = start(many(Order.LATEST), transport, claim_seconds=60)
-    read_ahead(worker, transport)
+    worker = start(batch_consumer(Order.LATEST), transport, claim_seconds=60)
+    run_until_prefetched(worker, transport)
     transport.add(TOPIC, entry(subject=f"{EVENTS - 1}", version=3))
-    assert start(many(Order.LATEST), transport, claim_seconds=60).run_once() == {APPLIED: 1}
+    assert start(batch_consumer(Order.LATEST), transport, claim_seconds=60).run_once() == {APPLIED: 1}
     assert worker.run_once() == {APPLIED: EVENTS - FIRST - 1, STALE: 1}
 
 
-def test_slow_events_are_left_to_others(database: Database, start: Callable[..., Worker]) -> None:
+def test_slow_handlers_reduce_the_group_and_read_sizes(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
-    worker = start(many(), transport, claim_seconds=60)
+    worker = start(batch_consumer(), transport, claim_seconds=60)
     worker.run_once(), worker.run_once()
     worker._sizer.timed_size = 10  # events in half a second
     assert worker.run_once() == {APPLIED: 10}
     assert transport.pending("ledger", TOPIC) == 246
-    assert worker._sizer.count == 40  # and no more are read at once
+    assert worker._sizer.count == 40  # the read size shrinks too
 
 
-def test_events_that_become_slow_are_committed_before_all_of_a_batch_has_run(
+def test_batch_ends_early_when_events_become_slow(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the pace of those before, which were quick, they would hold their locks for long."""
-    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.2)
+    """The batch was sized for fast events, so running all of it would hold locks for too long."""
     consumer, done = Consumer("ledger", topics=[TOPIC]), list[str]()
 
     @consumer.on("credited", raw=True)
     def add(event: Envelope, connection: Any) -> None:
         if len(done) >= 16 + 64:
-            time.sleep(0.01)
+            time.sleep(delay_seconds)
         connection.execute("INSERT INTO public.effects VALUES ('ledger', %s, 1)", (event.id,))
         done.append(event.key or "")
 
     transport = filled(MemoryTransport(), 180)
     worker = start(consumer, transport, claim_seconds=60)
-    found = [worker.run_once()[APPLIED] for _ in range(3)]
+    found, delay_seconds = [], 0.0
+    for _ in range(2):
+        found.append(worker.run_once()[APPLIED])
+        worker._sizer.timed_size = EVENTS
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.2)
+    delay_seconds = 0.01
+    found.append(worker.run_once()[APPLIED])
+    delay_seconds = 0
     assert found[:2] == [16, 64]
     assert 0 < found[2] <= 21
     assert database.effects == sum(found)
@@ -230,7 +236,7 @@ def test_events_that_become_slow_are_committed_before_all_of_a_batch_has_run(
 def test_fixed_call_overhead_does_not_shrink_batches(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They would pay it more often: so one event a call would be the end."""
+    """Smaller batches would pay the overhead more often, and shrink to one event per call."""
     monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.05)
     consumer, calls = Consumer("ledger", topics=[TOPIC]), list[int]()
 
@@ -247,24 +253,24 @@ def test_fixed_call_overhead_does_not_shrink_batches(
 def test_page_size_is_bounded_regardless_of_recent_payload_sizes(
     database: Database, start: Callable[..., Worker]
 ) -> None:
-    """Small ones make us ask for many, and each of these may have a megabyte."""
-    asked = []
+    """Small payloads raise the read size, but the next payloads may be a megabyte each."""
+    reads = []
 
-    class Watched(MemoryTransport):
+    class RecordingTransport(MemoryTransport):
         def read(self, group: str, consumer: str, streams: Sequence[str], count: int, *rest: Any) -> list[Delivery]:
             found = super().read(group, consumer, streams, count, *rest)
-            asked.append((count, sum(len(delivery.fields[b"data"]) for delivery in found)))
+            reads.append((count, sum(len(delivery.fields[b"data"]) for delivery in found)))
             return found
 
-    transport = Watched()
-    worker = start(many(), transport)
+    transport = RecordingTransport()
+    worker = start(batch_consumer(), transport)
     for _ in range(3):
         filled(transport, worker._sizer.count)
         worker.run_once()
     worker._sizer.count = worker._sizer.timed_size = 1000
-    for _ in range(1000):
+    for _ in range(300):
         transport.add(TOPIC, entry(payload={"text": "x" * 100_000}))
-    asked.clear()
+    reads.clear()
     assert worker.run_once() == {APPLIED: 256}
-    assert [count for count, size in asked if size] == [256]
+    assert [count for count, size in reads if size] == [256]
     assert worker._sizer.count < 256

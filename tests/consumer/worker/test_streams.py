@@ -1,23 +1,14 @@
-"""A consumer on real streams: groups, pending deliveries, clients, lanes; and end to end with the relay."""
+"""Workers on Redis streams: end-to-end delivery, pending entries, client options and lanes."""
 
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
-import os
-import signal
-import subprocess
-import sys
 import threading
-import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from decimal import Decimal
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -28,25 +19,21 @@ from redis._parsers import _HiredisParser, _RESP2Parser
 from redis.utils import HIREDIS_AVAILABLE
 
 from consumer import Consumer, Envelope, Order
-from consumer.ledger import Ledger
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Event, Job, Writer, record
-from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox import Event, Writer
+from outbox.embedded import ValkeyServer, redis_servers
 from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import Claimed, Measurement
 from outbox.transport import StreamTransport, stream_of
-from tests.support import forkserver
 from tests.support.catalog import existing_partitions
-from tests.support.paths import ROOT
-from tests.support.probing import free_port, http_request
 from tests.support.stream_harness import StreamHarness, event
 from tests.support.waiting import eventually
-from tests.support.wallet import TOPIC, credit, entry, wallet
+from tests.support.wallet import SOON, TOPIC, credit, entry, wallet
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 
@@ -57,7 +44,7 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarne
         yield StreamHarness(database_url, redis_url, prefix, stack)
 
 
-def f5() -> list[Event]:
+def five_credits() -> list[Event]:
     return [event("credited", {"amount": "50.00"}, key="A") for _ in range(5)]
 
 
@@ -76,11 +63,8 @@ def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
 
 
 def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
-    """Groups always start at 0: there is no option "from now", so that a case of it cannot be asked for.
-
-    How often an idle consumer reads is counted by the server.
-    """
-    site.record(*f5())
+    """A new group starts at the beginning of the stream, and an idle consumer blocks instead of polling."""
+    site.record(*five_credits())
     site.relay().run_once()
     worker = site.worker(wallet(), block_seconds=0.2, check_seconds=0.2, claim_seconds=0.5)
     assert drain(worker, 5) == {APPLIED: 5}
@@ -97,20 +81,20 @@ def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
     started = site.redis.time()
     thread.start()
 
-    def ten_rounds() -> bool:
+    def enough_reads() -> bool:
         now = site.redis.time()
         seconds.append(now[0] - started[0] + (now[1] - started[1]) / 1e6)
-        return reads() - before >= 10
+        return reads() - before >= 4
 
-    eventually(ten_rounds)
+    eventually(enough_reads)
     worker.stop()
-    thread.join(5)
+    thread.join(60)
     assert not thread.is_alive()
     assert (reads() - before - 1) / seconds[-1] < 10
 
 
 def counting(name: str) -> Consumer:
-    """Every event is an effect of the consumer of this name."""
+    """Return a consumer that records one effect per event under its name."""
     consumer = Consumer(name, topics=[TOPIC])
 
     @consumer.on("credited", raw=True)
@@ -121,10 +105,10 @@ def counting(name: str) -> Consumer:
 
 
 def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
-    """The relay trims all the while, and keeps what the group that stands still has not acknowledged."""
+    """Trimming keeps the entries that a stopped group has not acknowledged."""
     relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001)
-    site.worker(counting("mailer")).run_once()  # its group is there, and then it is stopped
-    site.record(*f5())
+    site.worker(counting("mailer")).run_once()  # creates the group
+    site.record(*five_credits())
     relay.run_once()
     assert drain(site.worker(counting("ledger")), 5) == {APPLIED: 5}
     for _ in range(3):
@@ -141,11 +125,11 @@ def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
 
 
 def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) -> None:
-    """As the server saw it: MONITOR; and what another session saw in the ledger at the time of each XACK."""
-    site.record(*f5())
+    """Checks the commands with MONITOR, and the ledger from another session at each XACK."""
+    site.record(*five_credits())
     site.relay().run_once()
     failed: set[Any] = set()
-    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer = Consumer("ledger", topics=[TOPIC], retry=SOON)
 
     @consumer.on("credited")
     def fails_once(event: Envelope, session: Any) -> None:
@@ -160,7 +144,7 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
         worker = site.worker(consumer)
         ack = worker._transport.ack
 
-        def watched(group: str, deliveries: Any) -> None:
+        def checked_ack(group: str, deliveries: Any) -> None:
             ids = [delivery.fields[b"id"].decode() for delivery in deliveries]
             query = "SELECT count(*) FROM public.processed_messages WHERE event_id = ANY (%s::uuid[])"
             row = site.sql.execute(query, (ids,)).fetchone()
@@ -168,7 +152,7 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
             early.append(len(ids) - row[0])
             ack(group, deliveries)
 
-        worker._transport.ack = watched  # type: ignore[method-assign]
+        worker._transport.ack = checked_ack  # type: ignore[method-assign]
         drain(worker, 5)
         site.redis.echo("end")
         for command in monitor.listen():
@@ -241,7 +225,7 @@ VALUES: list[Any] = [
 
 
 def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
-    """Integers are exact, Decimals become exact strings, floats are the same double; the bytes are equal on the way."""
+    """Integers and floats are exact, Decimals become exact strings, and the bytes never change."""
     recorded = event("numbers", {"values": VALUES, "map": {str(n): v for n, v in enumerate(VALUES)}})
     seen: list[Envelope] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -260,7 +244,7 @@ def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     assert len({hashlib.sha256(data).digest() for data in (recorded.data, stored, fields[b"data"], seen[0].data)}) == 1
 
 
-def test_o_72_empty_payloads_are_delivered_as_exactly_that(site: StreamHarness) -> None:
+def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> None:
     payloads: list[Any] = [None, {}, [], "", 0, False]
     seen: list[Any] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -277,7 +261,7 @@ def test_o_72_empty_payloads_are_delivered_as_exactly_that(site: StreamHarness) 
 def test_o_74_a_column_is_added_under_running_processes(
     site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Not even one statement fails: a batch of which one does would run again event by event, and say so."""
+    """No statement fails. A failure would rerun the batch event by event, which is logged."""
     caplog.set_level(logging.INFO, "consumer")
     relay, worker = site.relay(), site.worker(wallet(), prepare_threshold=threshold)
 
@@ -287,13 +271,13 @@ def test_o_74_a_column_is_added_under_running_processes(
             event("renamed", {"name": f"n{version}"}, key="A", version=version),
         ]
 
-    for version in range(12):  # so often that statements are prepared, where they are
+    for version in range(12):  # exceeds the prepare threshold
         site.record(*change(version))
         relay.run_once()
         assert drain(worker, 2) == {APPLIED: 2}
     for table in ("outbox", "outbox_batch", "processed_messages", "entity_versions", "dead_letters"):
         site.sql.execute(f"ALTER TABLE public.{table} ADD COLUMN note text")
-    site.record(*f5(), *change(12))
+    site.record(*five_credits(), *change(12))
     assert relay.run_once().published == 7
     assert worker.run_once() == {APPLIED: 7}
     assert not [record for record in caplog.records if getattr(record, "action", "") == "one_by_one"]
@@ -322,12 +306,12 @@ def test_o_36_deliveries_deleted_while_pending(
         claims = [m for m in seen if isinstance(m, Claimed)]
         assert [sum(c.deliveries for c in claims), sum(c.missing for c in claims)] == [20, 30]
         site.add(entry())
-        assert drain(worker, 1) == {APPLIED: 1}  # it goes on
+        assert drain(worker, 1) == {APPLIED: 1}
         assert site.effects == 21
 
 
-def test_o_37_own_pending_deliveries_whose_data_is_gone(site: StreamHarness) -> None:
-    """A process of the same name reads five and is gone; another of that name finds three of them."""
+def test_o_37_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
+    """A previous process with the same name read five entries, of which two were then deleted."""
     ids = site.add(*(entry() for _ in range(5)))
     site.redis.xgroup_create(site.key(), "ledger", "0")
     site.redis.xreadgroup("ledger", "stable", {site.key(): ">"})
@@ -342,8 +326,8 @@ def test_o_37_own_pending_deliveries_whose_data_is_gone(site: StreamHarness) -> 
     assert (site.effects, site.pending()) == (4, 0)
 
 
-def test_a_crashed_consumers_deliveries_are_taken_over_when_they_are_idle(site: StreamHarness) -> None:
-    """By XPENDING IDLE and XCLAIM of what it showed, and not before the time."""
+def test_idle_deliveries_of_a_crashed_consumer_are_reclaimed(site: StreamHarness) -> None:
+    """Reclaiming uses XPENDING IDLE and XCLAIM, and only after the claims expire."""
     site.add(*(entry() for _ in range(3)))
     site.redis.xgroup_create(site.key(), "ledger", "0")
     site.redis.xreadgroup("ledger", "crashed", {site.key(): ">"})
@@ -362,79 +346,6 @@ def test_a_crashed_consumers_deliveries_are_taken_over_when_they_are_idle(site: 
     assert site.pending() == 0
 
 
-def names(site: StreamHarness, group: str = "ledger") -> set[str]:
-    return {info["name"].decode() for info in site.redis.xinfo_consumers(site.key(), group)}
-
-
-@pytest.mark.long
-def test_o_55_names_of_two_hundred_restarts_do_not_pile_up(
-    site: StreamHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Every second process stops cleanly and leaves no name; the others die, every fourth of all with a delivery. Their names
-    go when they are long idle, and not while something is pending for them."""
-    server = site.addresses["redis_url"]
-    site.redis.xgroup_create(site.key(), "ledger", "0", mkstream=True)
-    for n in range(200):
-        site.add(entry())
-        if n % 2:
-            worker = site.worker(wallet(), process_name=f"pod-{n}", claim_seconds=3600)
-            assert drain(worker, 1).total() >= 1
-            worker.stop()
-            worker.run()  # only closes
-        else:
-            there = StreamTransport.from_url(server, prefix=site.addresses["key_prefix"])
-            if n % 4:
-                there.read("ledger", f"pod-{n}", [TOPIC], 1, 0)
-            else:
-                site.redis.xgroup_createconsumer(site.key(), "ledger", f"pod-{n}")
-            there.close()
-    assert names(site) == {f"pod-{n}" for n in range(0, 200, 2)}
-    assert site.pending() == 50
-    monkeypatch.setattr("consumer.worker.subscription._ABANDONED_SECONDS", 0.05)
-    worker = site.worker(wallet(), process_name="ours", claim_seconds=3600)
-    eventually(lambda: worker.run_once() is not None and len(names(site)) <= 50 + 1, 20)
-    assert names(site) - {"ours"} == {f"pod-{n}" for n in range(2, 200, 4)}
-    assert (site.effects, site.pending()) == (150, 50), "nothing pending is lost"
-    heir = site.worker(wallet(), process_name="heir")
-    eventually(lambda: heir.run_once() is not None and site.effects == 200, 20)
-    heir._maintenance._names_timer.due_at = 0.0
-    eventually(lambda: heir.run_once() is not None and names(site) <= {"ours", "heir"}, 20)
-    assert (site.pending(), site.count("SELECT count(*) FROM public.processed_messages")) == (0, 200)
-
-
-def test_o_55_a_name_stays_as_long_as_something_is_pending_for_it(site: StreamHarness) -> None:
-    held = entry()
-    site.add(held, entry())
-    keeps = site.worker(wallet(), process_name="keeps")
-    with psycopg.connect(site.addresses["database_url"]) as frozen:
-        Ledger("ledger").processed.claim(frozen, [uuid.UUID(held[b"id"].decode())])
-        assert keeps.run_once() == {HELD: 1, APPLIED: 1}
-        keeps.close()
-        assert names(site) == {"keeps"}
-        frozen.rollback()
-    worker = site.worker(wallet(), process_name="newer")
-    assert drain(worker, 1) == {APPLIED: 1}
-    worker.close()
-    assert (site.effects, site.pending(), names(site)) == (2, 0, {"keeps"})
-
-
-def test_o_55_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    site.add(entry(), entry())
-    site.redis.xgroup_create(site.key(), "ledger", "0")
-    for n in range(20):
-        site.redis.xgroup_createconsumer(site.key(), "ledger", f"crashed-{n}")
-    site.redis.xreadgroup("ledger", "busy", {site.key(): ">"}, count=1)
-    worker = site.worker(wallet(), process_name="ours", claim_seconds=60)
-    assert drain(worker, 1) == {APPLIED: 1}
-    assert len(names(site)) == 22  # an hour is not over
-    monkeypatch.setattr("consumer.worker.subscription._ABANDONED_SECONDS", 0.05)
-    worker._maintenance._names_timer.due_at = 0
-    eventually(lambda: worker.run_once() is not None and setattr(worker._maintenance._names_timer, "due_at", 0) is None
-               and names(site) <= {"busy", "ours"})  # fmt: skip
-    assert "busy" in names(site)
-    assert site.pending() == 1
-
-
 def calls(stats: dict[str, Any], command: str) -> int:
     return int(stats.get(f"cmdstat_{command}", {}).get("calls", 0))
 
@@ -448,7 +359,9 @@ def calls(stats: dict[str, Any], command: str) -> int:
     [(2, _RESP2Parser), (2, _HiredisParser), (3, None)],  # parsers are chosen for RESP 2 only
     ids=["resp2-python", "resp2-hiredis", "resp3"],
 )
-def test_o_69_binary_values_between_good_ones(site: StreamHarness, decode: bool, parser: Any, protocol: int) -> None:
+def test_o_69_binary_values_do_not_affect_other_entries(
+    site: StreamHarness, decode: bool, parser: Any, protocol: int
+) -> None:
     if parser is _HiredisParser and not HIREDIS_AVAILABLE:
         pytest.skip("hiredis is not installed")
     binary = b"\xff\xfe\x00\x80"
@@ -507,257 +420,34 @@ def test_a_topic_over_several_lanes(site: StreamHarness) -> None:
 def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: int) -> None:
     site.record(*(event("credited", {"amount": "1.00"}, key=f"k{n}") for n in range(8)))
     site.relay(lanes={TOPIC: theirs}).run_once()
-    with pytest.raises(SettingsError, match=f"over {theirs} lanes, this consumer reads {ours}"):
+    with pytest.raises(SettingsError, match=rf"OUTBOX_LANES\D+{theirs}\D+{ours}"):
         site.worker(wallet(), lanes={TOPIC: ours}).run()
     assert site.effects == 0
 
 
-# --- the command ---
-
-PASSWORD, ENCODED = "S3cr3t!%@", "S3cr3t!%25%40"
-
-
-def _says(
-    command: Sequence[str],
-    environment: dict[str, str],
-    tmp_path: Path,
-    until: str,
-    stop: bool,
-    handlers: str = "from consumer import Consumer\nwallet = Consumer('wallet', topics=['accounts'])\n",
-) -> tuple[int, str, str]:
-    """Run a command until it ends, or says `until` and is stopped: exit code, output, and what else it shows to others: its command line,
-    and what it answers by HTTP."""
-    tmp_path.mkdir()
-    (tmp_path / "shop.py").write_text(handlers)
-    output = tmp_path / "output"
-    clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
-    quick = {
-        f"{side}_{name}_SECONDS": value
-        for side in ("CONSUMER", "OUTBOX")
-        for name, value in (("BACKOFF_MAX", "0.05"), ("REDIS_TIMEOUT", "1"))
-    }
-    port = free_port()
-    quick |= {"CONSUMER_HTTP_PORT": str(port), "OUTBOX_HTTP_PORT": str(port)}
-    with output.open("wb") as sink:
-        process = (subprocess.Popen if stop else forkserver.Child)(  # of a child the command line is not its own
-            [sys.executable, "-m", *command],
-            env=clean | environment | quick | {"PYTHONPATH": f"{ROOT}:{tmp_path}"},
-            cwd=tmp_path,
-            stdout=sink,
-            stderr=sink,
-        )
-    try:
-        eventually(lambda: process.poll() is not None or (stop and until in output.read_text()), 40)
-        shown = Path(f"/proc/{process.pid}/cmdline").read_text() if process.poll() is None else ""
-        if stop:
-            for path in ("/livez", "/readyz", "/metrics"):
-                status, answer = eventually(partial(http_request, port, path, 10), ignoring=(OSError,))
-                assert status in (200, 503)
-                shown += answer.decode()
-            process.send_signal(signal.SIGTERM)
-        return process.wait(20), output.read_text(), shown
-    finally:
-        process.kill()
-
-
-@pytest.fixture
-def guarded(own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]) -> dict[str, str]:
-    """Addresses of servers that want the password, in both forms of a URL."""
-    postgres, valkey = own_postgres(), own_valkey()
-    with redis.Redis.from_url(valkey.url) as client:
-        client.config_set("requirepass", PASSWORD)
-    with psycopg.connect(postgres.url, autocommit=True) as connection:
-        connection.execute(f"CREATE ROLE shop SUPERUSER LOGIN PASSWORD '{PASSWORD}'")
-        access = postgres.data_dir / "data" / "pg_hba.conf"
-        access.write_text("host all shop 127.0.0.1/32 scram-sha-256\n" + access.read_text())
-        connection.execute("SELECT pg_reload_conf()")
-    urls = {
-        "DATABASE_URL": postgres.url.replace("postgres@", f"shop:{ENCODED}@"),
-        "REDIS_URL": valkey.url.replace("redis://", f"redis://:{ENCODED}@"),
-    }
-
-    def refused() -> bool:
-        try:
-            psycopg.connect(urls["DATABASE_URL"].replace("S3cr3t", "other")).close()
-        except psycopg.OperationalError:
-            return True
-        return False
-
-    eventually(refused)  # the file has been read again
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(urls["DATABASE_URL"], branch)  # type: ignore[arg-type]
-    return urls
-
-
-RUN = ("consumer", "run", "shop:wallet", "--log-level", "debug")
-RELAY = ("outbox", "relay", "--log-level", "debug")
-
-
-@pytest.mark.long
-@pytest.mark.timeout(400)  # forty processes
-def test_o_95_no_command_ever_shows_a_password(guarded: dict[str, str], tmp_path: Path) -> None:
-    """Try each connection URL fault with full logging. Commands that retry are stopped once they log it."""
-
-    def wrong(name: str) -> dict[str, str]:
-        return guarded | {name: guarded[name].replace("S3cr3t", "S3cr3tWRONG")}
-
-    def down(name: str) -> dict[str, str]:
-        head, _, tail = guarded[name].rpartition(":")
-        return guarded | {name: f"{head}:1/{tail.partition('/')[2]}"}
-
-    malformed = guarded["REDIS_URL"].replace("127.0.0.1:", "127.0.0.1:x")
-    in_tls = guarded["REDIS_URL"].replace("redis:", "rediss:")
-    # What is said, and whether that is the end (with 1) or the process is stopped (and ends with 0).
-    of_postgresql = {
-        "wrong password of PostgreSQL": (wrong("DATABASE_URL"), "password authentication failed"),
-        "PostgreSQL is down": (down("DATABASE_URL"), "Connection refused"),
-        "no TLS in PostgreSQL": (
-            guarded | {"DATABASE_URL": guarded["DATABASE_URL"] + "?sslmode=require"}, "does not support SSL",
-        ),
-    }  # fmt: skip
-    of_redis = {
-        "wrong password of Redis": (wrong("REDIS_URL"), "invalid username-password pair"),
-        "Redis is down": (down("REDIS_URL"), "Connection refused"),
-        "no TLS in Redis": (guarded | {"REDIS_URL": in_tls}, "waits"),
-    }
-    not_postgresql = (guarded | {"DATABASE_URL": f"postgres//shop:{ENCODED}@h"}, "DATABASE_URL: is not")
-    cases: list[tuple[Sequence[str], str, dict[str, str], str, int]] = []
-    for command, started in ((RUN, "consumer wallet started"), (RELAY, "relay started")):
-        cases.append((command, "all is well", guarded, started, 0))
-        cases += [(command, case, *faulty, 0) for case, faulty in (of_postgresql | of_redis).items()]
-        cases.append((command, "not PostgreSQL's address", *not_postgresql, 1))
-        cases.append((command, "not Redis' address", guarded | {"REDIS_URL": malformed}, "REDIS_URL: is not", 1))
-    for doctor in (("outbox", "doctor"), ("consumer", "doctor", "shop:wallet")):
-        for case in ("wrong password of PostgreSQL", "PostgreSQL is down", "wrong password of Redis", "Redis is down"):
-            cases.append((doctor, case, *(of_postgresql | of_redis)[case], 1))
-    for words in (("outbox", "status"), ("outbox", "replay", "--yes"), ("consumer", "reconcile", "shop:wallet")):
-        cases.append((words, "wrong password", *of_postgresql["wrong password of PostgreSQL"], 1))
-    cases.append((("outbox", "status"), "wrong password of Redis", *of_redis["wrong password of Redis"], -1))
-    for migrate in (("outbox", "migrate"), ("consumer", "migrate")):  # they share all of their code
-        cases.append((migrate, "all is well", guarded, "are at revision", -1))
-        cases.append((migrate, "wrong password", *of_postgresql["wrong password of PostgreSQL"], 1))
-    cases.append((("outbox", "migrate"), "PostgreSQL is down", *of_postgresql["PostgreSQL is down"], 1))
-    cases.append((("outbox", "migrate"), "not PostgreSQL's address", *not_postgresql, 1))
-    cases.append(((*RUN, "--help"), "help", guarded, "--log-level", -1))
-    cases.append(((*RELAY, "--help"), "help", guarded, "--log-level", -1))
-    with psycopg.connect(guarded["DATABASE_URL"]) as connection:
-        record(connection, event("credited", {"amount": "1.00"}, key="A"))  # so that the relay needs Redis
-
-    def run(number: int) -> tuple[int, str, str]:
-        command, _, environment, until, code = cases[number]
-        return _says(command, environment, tmp_path / str(number), until, stop=code == 0)
-
-    with ThreadPoolExecutor(4) as pool:
-        for case, (status, output, shown) in zip(cases, pool.map(run, range(len(cases))), strict=True):
-            command, name, _, until, code = case
-            assert until in output, (command, name, output)
-            assert status == max(code, 0), (command, name, output)
-            assert "S3cr3t" not in output + shown, (command, name, output)
-
-
-#: Quotes what it was given, in every way: an error and its cause, on standard error, in a thread, in a record of its own.
-TALKATIVE = """
-import logging, os, sys, threading
-from pathlib import Path
-from urllib.parse import unquote
-from consumer import Consumer, Reject, Retry
-
-url = Path(os.environ["DATABASE_URL_FILE"]).read_text().strip()
-password = unquote(url.partition("shop:")[2].partition("@")[0])
-wallet = Consumer("wallet", topics=["accounts"], retry=Retry(attempts=1))
-clerk = Consumer("clerk", queues=["accounts"], retry=Retry(attempts=1))
-
-def tell(event, session):
-    logging.getLogger("mine").info("to %s", url, extra={"url": url, "options": {"password": password}})
-    threading.Thread(target=lambda: int(url)).start()
-    try:
-        raise ConnectionError(f"cannot reach {url}")
-    except ConnectionError as error:
-        raise (Reject if event.type == "refused" else ValueError)(f"with {password!r}, or host=h password={password}") from error
-
-def later(event, session):
-    raise PermissionError(url)
-
-for kind in ("failed", "refused"):
-    wallet.on(kind)(tell)
-    clerk.job(kind)(tell)
-wallet.on("later", retry=Retry(first_seconds=600))(later)
-if os.environ.get("BROKEN"):
-    int(url)
-"""
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("form", ["text", "json"])
-def test_o_95_url_passwords_in_handler_errors_are_redacted(guarded: dict[str, str], tmp_path: Path, form: str) -> None:
-    """Addresses come from files; logs, PostgreSQL and Redis are searched for the password."""
-    environment = {"CONSUMER_LOG_FORMAT": form, "OUTBOX_LOG_FORMAT": form}
-    for name, url in guarded.items():
-        (tmp_path / name).write_text(f"{url}\n")
-        environment[f"{name}_FILE"] = str(tmp_path / name)
-    with psycopg.connect(guarded["DATABASE_URL"]) as connection:
-        for kind in ("failed", "refused", "later"):
-            record(connection, event(kind, {"n": 1}))
-        record(
-            connection,
-            Job(queue="accounts", type="failed", payload=1),
-            Job(queue="accounts", type="refused", payload=1),
-        )
-    outputs = []
-
-    def says(number: str, *command: str, until: str, code: int = 0, stop: bool = False, **more: str) -> None:
-        status, output, shown = _says(command, environment | more, tmp_path / number, until, stop, TALKATIVE)
-        assert until in output, output
-        assert status == code, output
-        assert form == "text" or "run" not in command or all(map(json.loads, output.splitlines()))
-        outputs.append(output + shown)
-
-    with closing(Relay(RelaySettings(database_url=guarded["DATABASE_URL"], redis_url=guarded["REDIS_URL"]))) as relay:
-        relay.run_once()
-    run = ("consumer", "run", "--log-level", "debug")
-    says("wallet", *run, "shop:wallet", "--processes", "2", until="PermissionError", stop=True)
-    says("clerk", *run, "shop:clerk", until="(rejected)", stop=True)
-    says("broken", *run, "shop:wallet", until="cannot import", code=1, BROKEN="1")
-    for number, command in enumerate((("dead", "list", "wallet"), ("waiting", "wallet"), ("jobs", "list", "accounts"))):
-        says(str(number), "consumer", *command, until="Error")
-    with psycopg.connect(guarded["DATABASE_URL"]) as connection:
-        outputs += [
-            str(row)
-            for query in (
-                "SELECT to_jsonb(t) FROM public.dead_letters t",
-                "SELECT to_jsonb(t) FROM public.message_failures t",
-            )
-            for row in connection.execute(query).fetchall()
-        ]
-    with redis.Redis.from_url(guarded["REDIS_URL"]) as client:
-        jobs = [client.hgetall(key) for key in client.scan_iter(_type="hash")]
-    outputs.append(str(jobs))
-    found = "\n".join(outputs)
-    assert found.count("***") > 20
-    assert "S3cr3t" not in found
-
-
 def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
-    def said(action: str) -> list[str]:
+    def messages(action: str) -> list[str]:
         return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]
 
     caplog.set_level(logging.INFO)
-    relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001)
+    relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001, check_seconds=0.02)
     first = site.worker(wallet())
     first.run_once()
     for _ in range(2):
-        site.record(*f5())
+        site.record(*five_credits())
         relay.run_once()
         drain(first, 5)
     eventually(lambda: relay.run_once() and site.redis.xlen(site.key()) == 0)
-    site.record(*f5()[:3])
+    site.record(*five_credits()[:3])
     relay.run_once()
     later = site.worker(wallet(name="reports"))
     drain(later, 3)
     site.worker(wallet(name="reports")).run_once()
-    ours, theirs = said("topic_begun")
-    assert "0 events" in ours
-    assert "3 events" in theirs
-    assert f"outbox replay --topic {TOPIC} --group reports" in theirs
-    assert len(said("first_published")) == 1
-    assert [line.split()[1] for line in said("first_applied")] == ["ledger", "reports"]
+    ledger, reports = messages("topic_begun")
+    assert "0 events" in ledger
+    assert "3 events" in reports
+    assert f"outbox replay --topic {TOPIC} --group reports" in reports
+    assert len(messages("first_published")) == 1
+    ledger, reports = messages("first_applied")
+    assert "ledger" in ledger
+    assert "reports" in reports

@@ -1,0 +1,26 @@
+"""Fixtures for tests that run consumer processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from outbox.embedded import ValkeyServer
+from tests.support.consumer_harness import KEY, SITES, ConsumerHarness
+
+
+@pytest.fixture
+def site(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[ConsumerHarness]:
+    """A harness whose consumer group already exists, so that it can be inspected before a consumer starts."""
+    kind = getattr(request, "param", "stream")
+    with ExitStack() as stack:
+        harness = SITES[kind](database_url, own_valkey().url, tmp_path, stack)
+        if kind == "stream":
+            harness.redis.xgroup_create(KEY, "ledger", "0", mkstream=True)
+        yield harness
+        harness.all_is_well()

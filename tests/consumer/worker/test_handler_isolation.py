@@ -1,0 +1,199 @@
+"""A handler's exceptions, forks and session settings do not affect other events."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy
+from sqlalchemy import text
+
+from consumer import Envelope
+from consumer.processing.outcomes import Outcome
+from consumer.processing.processor import Processor
+from consumer.worker import Worker
+from outbox.envelope import uuid7
+from outbox.errors import DatabaseUnavailable
+from outbox.transport import MemoryTransport
+from tests.support.failing_handlers import bad, errors, three
+from tests.support.wallet import TOPIC, Database, credit, deliveries, entry
+
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+
+
+# --- exceptions ---
+
+
+class LibraryExit(BaseException):
+    """A third-party exception that does not derive from Exception."""
+
+
+EXCEPTIONS = [
+    SystemExit(1),
+    SystemExit("no"),
+    GeneratorExit(),
+    asyncio.CancelledError(),
+    StopIteration(),
+    LibraryExit(),
+    psycopg.Rollback(),
+]
+
+
+@pytest.mark.parametrize("raw", [False, True], ids=["session", "raw"])
+@pytest.mark.parametrize("error", EXCEPTIONS, ids=repr)
+def test_any_handler_exception_fails_its_event(
+    error: BaseException, raw: bool, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    def handler(event: Envelope, given: Any) -> None:
+        raise error
+
+    assert Processor(bad(handler, raw=raw), engine).process(three()) == [APPLIED, RETRY, APPLIED]
+    assert errors(caplog) == ["handler_failed"]
+    assert (database.effects, database.processed) == (2, {"applied": 2, "waiting": 1})
+
+
+def test_keyboard_interrupt_is_not_a_handler_failure(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    pressed: list[bool] = []
+
+    def handler(event: Envelope, session: Any) -> None:
+        if not pressed:
+            pressed.append(True)
+            raise KeyboardInterrupt
+        credit(event, session)
+
+    processor, batch = Processor(bad(handler), engine), three()
+    with pytest.raises(KeyboardInterrupt):
+        processor.process(batch)
+    assert database.effects == 1
+    assert processor.process(batch) == [DUPLICATE, APPLIED, APPLIED]
+    assert database.effects == 3
+    assert errors(caplog) == []
+
+
+def dispose(session: Any) -> None:
+    session.connection().engine.dispose()
+    raise RuntimeError
+
+
+DISCONNECTS: dict[str, Callable[[Any], Any]] = {
+    "Session.invalidate": lambda session: (session.connection(), session.invalidate()),
+    "Connection.invalidate": lambda session: session.connection().invalidate(),
+    "Connection.close": lambda session: session.connection().close(),
+    "Connection.detach": lambda session: (session.connection().detach(), session.connection().close()),
+    "psycopg close": lambda session: session.connection().connection.driver_connection.close(),
+    "libpq finish": lambda session: session.connection().connection.driver_connection.pgconn.finish(),
+    "dispose": dispose,
+}
+
+
+@pytest.mark.parametrize("disconnect", DISCONNECTS.values(), ids=DISCONNECTS.keys())
+def test_closing_the_connection_fails_the_event(
+    disconnect: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    processor = Processor(bad(lambda event, session: disconnect(session)), engine)
+    assert processor.process(three()) == [APPLIED, RETRY, APPLIED]
+    assert errors(caplog) == ["handler_failed"]
+    assert (database.effects, database.processed) == (2, {"applied": 2, "waiting": 1})
+    assert processor.process(three("credited")) == [APPLIED] * 3
+
+
+@pytest.mark.parametrize("raised", [None, SystemExit(0), SystemExit(7), RuntimeError(), KeyboardInterrupt()], ids=repr)
+def test_child_forked_by_a_handler_exits_without_consuming(
+    raised: BaseException | None, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    parent_pid, exit_codes = os.getpid(), []
+
+    def handler(event: Envelope, session: Any) -> None:
+        if child := os.fork():
+            exit_codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            credit(event, session)
+        elif raised:
+            raise raised
+
+    try:
+        outcomes = Processor(bad(handler), engine).process(three())
+    finally:
+        if os.getpid() != parent_pid:
+            os._exit(99)
+    assert outcomes == [APPLIED] * 3
+    code = raised.code if isinstance(raised, SystemExit) else 1 if raised else 0
+    assert exit_codes == [code]
+    assert database.effects == 3
+
+
+# --- session state ---
+
+SETTINGS = [
+    "SET ROLE {role}", "SET SESSION AUTHORIZATION {role}", "SET default_transaction_read_only = on",
+    "SET statement_timeout = '1ms'", "SET lock_timeout = '1ms'", "SET default_transaction_isolation = 'serializable'",
+    "SET search_path = nowhere", "SET client_encoding = 'LATIN1'", "SET session_replication_role = replica",
+    "LISTEN something", "SELECT pg_advisory_lock(1)", "CREATE TEMP TABLE processed_messages (x int)",
+    "SET row_security = off", "SET constraint_exclusion = on",
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_leaked_session_state_does_not_stall_the_worker(
+    setting: str, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    role = f"weak_{uuid7().hex}"
+    database.connection.execute(f"CREATE ROLE {role}")
+    database.connection.execute(f"GRANT USAGE ON SCHEMA public TO {role}")
+    try:
+        processor = Processor(bad(lambda event, session: session.execute(text(setting.format(role=role)))), engine)
+        assert processor.process(deliveries(entry("bad"))) == [APPLIED]
+        name = "أحمد"
+        batch = deliveries(entry(), entry("renamed", {"name": name}, version=1, subject=name), entry(subject="B"))
+        attempts = 0
+        waiting = batch
+        while waiting and attempts < 3:
+            attempts += 1
+            try:
+                outcomes = processor.process(waiting)
+            except DatabaseUnavailable:
+                continue
+            waiting = [d for d, outcome in zip(waiting, outcomes, strict=True) if outcome is RETRY]
+        assert waiting == []
+        assert database.effects == 2
+    finally:
+        engine.dispose()
+        database.connection.execute(f"DROP OWNED BY {role}")
+        database.connection.execute(f"DROP ROLE {role}")
+
+
+def test_leaked_timeout_does_not_cost_another_event_an_attempt(database: Database, engine: sqlalchemy.Engine) -> None:
+    consumer = bad(lambda event, session: session.execute(text("SET statement_timeout = '100ms'")))
+    consumer.on("slow")(lambda event, session: session.execute(text("SELECT pg_sleep(0.3)")))
+    processor = Processor(consumer, engine)
+    assert processor.process(deliveries(entry("bad"))) == [APPLIED]
+    assert processor.process(deliveries(entry("slow"))) == [APPLIED]
+
+
+def test_read_only_handler_transaction_is_not_an_outage(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    batch = three()
+    consumer = bad(lambda event, session: session.execute(text("SET transaction_read_only = on")))
+    assert Processor(consumer, engine).process(batch) == [APPLIED] * 3
+    assert database.effects == 2
+
+
+def test_maintenance_ignores_session_settings_of_handlers(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.worker.maintenance._PARTITION_SECONDS", 0)
+    role = f"weak_{uuid7().hex}"
+    database.connection.execute(f"CREATE ROLE {role}")
+    transport = MemoryTransport()
+    worker = start(bad(lambda event, session: session.execute(text(f"SET ROLE {role}"))), transport)
+    for _ in range(2):
+        transport.add(TOPIC, entry("bad"))
+        assert worker.run_once() == {APPLIED: 1}
+    worker.close()
+    database.connection.execute(f"DROP ROLE {role}")

@@ -1,0 +1,144 @@
+"""Suspected poison messages run in isolation, after other deliveries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from consumer import Envelope
+from consumer.processing.outcomes import Outcome
+from consumer.processing.runner import Runner
+from consumer.worker import Worker
+from outbox.transport import MemoryTransport
+from tests.support.failing_handlers import bad
+from tests.support.waiting import eventually
+from tests.support.wallet import TOPIC, Database, credit, entry, wallet
+
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+
+
+@pytest.fixture
+def start(start: Callable[..., Worker]) -> Callable[..., Worker]:
+    return partial(start, claim_seconds=3600)
+
+
+def abandon_deliveries(transport: MemoryTransport, times: int) -> None:
+    """Deliver every entry `times` times to a crashed worker, and expire the claims."""
+    transport.open("ledger", [TOPIC])
+    transport.read("ledger", "died", [TOPIC], 1000, 0)
+    for _ in range(times - 1):
+        transport.claim("ledger", "died", TOPIC, 0, 1000)
+    pending = transport._group("ledger", TOPIC).pending
+    for state in pending.values():
+        state.delivered_at = float("-inf")
+
+
+class SimulatedCrash(BaseException):
+    """Simulates the death of the process."""
+
+
+def run_until_crash(transport: MemoryTransport, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run until the simulated crash, then expire the worker's claims without releasing them."""
+    with pytest.raises(SimulatedCrash):
+        for _ in range(50):
+            worker.run_once()
+    monkeypatch.setattr(worker, "_leave_groups", lambda: None)
+    for state in transport._group("ledger", TOPIC).pending.values():
+        state.delivered_at = float("-inf")
+
+
+def test_crashing_event_is_isolated_after_two_deliveries(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transport = MemoryTransport()
+    crashes: list[int] = []
+
+    def kill(event: Envelope, session: Any) -> None:
+        crashes.append(event.delivery_count)
+
+    consumer = bad(kill)
+    call = Runner._call
+
+    def run(self: Runner, *arguments: Any) -> None:
+        before = len(crashes)
+        call(self, *arguments)
+        if len(crashes) > before:
+            raise SimulatedCrash
+
+    monkeypatch.setattr(Runner, "_call", run)
+    for kind in ("credited", "bad", "credited", "credited"):
+        transport.add(TOPIC, entry(kind))
+    for number in (1, 2):
+        run_until_crash(transport, start(consumer, transport), monkeypatch)
+        assert (crashes, database.effects) == (list(range(1, number + 1)), 1)
+    transport.add(TOPIC, entry())
+    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    assert (crashes, database.effects) == ([1, 2, 3], 2)  # the new one and the one before it
+    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    assert (crashes, database.effects) == ([1, 2, 3, 4], 4)
+    assert transport.pending("ledger", TOPIC) == 1
+    transport.add(TOPIC, entry())
+    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    assert database.effects == 5  # new events still precede the suspect
+
+
+def test_suspects_run_in_isolation_and_are_acknowledged_individually(
+    database: Database, start: Callable[..., Worker]
+) -> None:
+    transport = MemoryTransport()
+    pending: list[int] = []
+
+    def record_pending(event: Envelope, session: Any) -> None:
+        pending.append(transport.pending("ledger", TOPIC))
+        credit(event, session)
+
+    for _ in range(3):
+        transport.add(TOPIC, entry("bad"))
+    abandon_deliveries(transport, 1)
+    worker = start(bad(record_pending), transport)
+    eventually(lambda: worker.run_once() == {} and database.effects == 3)
+    assert pending == [3, 3, 3]
+    for _ in range(3):
+        transport.add(TOPIC, entry("bad"))
+    abandon_deliveries(transport, 2)
+    pending.clear()
+    eventually(lambda: worker.run_once() == {} and database.effects == 6)
+    assert pending == [3, 2, 1]
+
+
+def test_suspects_yield_to_new_deliveries_without_starving(database: Database, start: Callable[..., Worker]) -> None:
+    transport = MemoryTransport()
+    ran: list[str] = []
+
+    def handler(event: Envelope, session: Any) -> None:
+        ran.append(event.key or "")
+
+    for _ in range(2):
+        transport.add(TOPIC, entry("bad", subject="suspect"))
+    abandon_deliveries(transport, 2)
+    worker = start(bad(handler), transport, claim_seconds=1, batch_size=2)
+
+    def fresh() -> bool:
+        transport.add(TOPIC, entry("bad", subject="new"))
+        worker.run_once()
+        return ran.count("suspect") == 2
+
+    eventually(fresh)
+    first = ran.index("suspect")
+    assert ran[:first] == ["new"] * first
+    assert first >= 2
+    assert ran[first:] == ["suspect", "new", "new", "suspect"]
+
+
+def test_suspects_are_released_with_unchanged_counts(database: Database, start: Callable[..., Worker]) -> None:
+    transport = MemoryTransport()
+    for _ in range(3):
+        transport.add(TOPIC, entry())
+    abandon_deliveries(transport, 2)
+    worker = start(wallet(), transport)
+    eventually(lambda: worker.run_once() == {APPLIED: 1})
+    worker.close()
+    assert [d.count for d in transport.claim("ledger", "next", TOPIC, 60, 10).deliveries] == [3, 3]
