@@ -33,12 +33,14 @@ class _Pending:
 
 @dataclass
 class _Group:
-    read_to: int = 0
+    last_delivered: int = 0
     pending: dict[int, _Pending] = field(default_factory=dict)
 
 
 @dataclass
 class _Stream:
+    """A stream and its metadata. stream/marker.lua defines `since`, `added` and `absent`."""
+
     marker: Marker | None = None
     outbox: str | None = None
     info: StreamInfo = field(default_factory=lambda: StreamInfo(None))
@@ -55,7 +57,7 @@ class MemoryTransport:
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
         self._changed = threading.Condition()
-        self._numbers = itertools.count(1)
+        self._replay_ids = itertools.count(1)
 
     # --- for tests ---
 
@@ -89,7 +91,7 @@ class MemoryTransport:
             found = self._streams.get(stream)
             return len(found.groups[group].pending) if found and group in found.groups else 0
 
-    # --- the relay's side ---
+    # --- relay operations ---
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
         with self._changed:
@@ -115,8 +117,8 @@ class MemoryTransport:
                 stream.since = stream.added + 1 if part.events else stream.since
                 stream.info = replace(stream.info, replayed=None)
             if part.append:
-                began, steps = stream.info.replayed or (next(self._numbers), 0)
-                stream.info = replace(stream.info, replayed=(began, steps + 1))
+                started, appends = stream.info.replayed or (next(self._replay_ids), 0)
+                stream.info = replace(stream.info, replayed=(started, appends + 1))
             for run in part.runs:
                 for fields in run.entries():
                     self._add(stream, fields)
@@ -152,11 +154,13 @@ class MemoryTransport:
             if found is None:
                 return StreamState(0, 0, 0, [])
             states, trimmed = [], 0
-            starts = {name: min(group.pending, default=group.read_to + 1) for name, group in found.groups.items()}
+            starts = {
+                name: min(group.pending, default=group.last_delivered + 1) for name, group in found.groups.items()
+            }
             for name, group in found.groups.items():
                 oldest = str(min(group.pending)) if group.pending else None
                 acked, _, basis = self._batch_before(found, starts[name])
-                delivered, undelivered, _ = self._batch_before(found, group.read_to + 1)
+                delivered, undelivered, _ = self._batch_before(found, group.last_delivered + 1)
                 states.append(GroupState(name, len(group.pending), oldest, acked, delivered, undelivered, None, basis))
             if keep_seconds is not None and starts and starts.keys() >= set(groups):  # entries have no timestamps
                 old = [number for number in found.entries if number < min(starts.values())]
@@ -167,8 +171,8 @@ class MemoryTransport:
             missing = found.added - len(found.entries) - found.absent if found.since else 0
             if missing and needed is not None and found.groups.keys() == set(groups):
                 first, _, _ = self._batch_before(found, found.since)
-                whole = all(number in found.entries for number in range(found.since, found.added + 1))
-                if whole and first is not None and first <= needed:
+                intact = all(number in found.entries for number in range(found.since, found.added + 1))
+                if intact and first is not None and first <= needed:
                     missing, found.absent = 0, found.added - len(found.entries)
             return StreamState(len(found.entries), missing, trimmed, states, found.marker)
 
@@ -186,15 +190,15 @@ class MemoryTransport:
     @staticmethod
     def _batch_before(stream: _Stream, start: int) -> tuple[int | None, int, str]:
         """Find the first batch at or after `start`. Return its number minus one, its entries left, and its label."""
-        left = [number for number in stream.entries if number >= start]
-        if left and left[0] < stream.since:
+        remaining = [number for number in stream.entries if number >= start]
+        if remaining and remaining[0] < stream.since:
             return None, 0, ""
-        for count, number in enumerate(left, 1):
+        for count, number in enumerate(remaining, 1):
             label = stream.entries[number].get(b"batch", b"").decode()
             if (batch := batch_number(label)) is not None:
                 return batch - 1, count, label
         marker = stream.marker
-        return (marker.seq, len(left), marker.label) if marker else (0, len(left), "")
+        return (marker.seq, len(remaining), marker.label) if marker else (0, len(remaining), "")
 
     def memory_share(self) -> float | None:
         return None
@@ -222,7 +226,7 @@ class MemoryTransport:
             found = self._streams.get(stream)
             return found.info if found else StreamInfo(None)
 
-    # --- the consumer's side ---
+    # --- consumer operations ---
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
         with self._changed:
@@ -236,18 +240,18 @@ class MemoryTransport:
         deadline = time.monotonic() + block_seconds
         with self._changed:
             while True:
-                found = [d for stream in streams for d in self._unread(group, consumer, stream, count)]
-                left = deadline - time.monotonic()
-                if found or left <= 0:
+                found = [d for stream in streams for d in self._deliver_new(group, consumer, stream, count)]
+                remaining = deadline - time.monotonic()
+                if found or remaining <= 0:
                     return found
-                self._changed.wait(left)
+                self._changed.wait(remaining)
 
-    def _unread(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
+    def _deliver_new(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         state = self._group(group, stream)
         entries = self._streams[stream].entries
-        numbers = [number for number in entries if number > state.read_to][:count]
+        numbers = [number for number in entries if number > state.last_delivered][:count]
         for number in numbers:
-            state.read_to = number
+            state.last_delivered = number
             state.pending[number] = _Pending(consumer, time.monotonic(), 1)
         return [Delivery(stream, str(number), entries[number]) for number in numbers]
 
@@ -269,9 +273,9 @@ class MemoryTransport:
             entries = self._streams[stream].entries
             now, start = time.monotonic(), int(cursor or 0)
             due = sorted(n for n, p in state.pending.items() if n > start and now - p.delivered_at >= idle_seconds)
-            taken = due[:count]
+            page = due[:count]
             deliveries, missing = [], []
-            for number in taken:
+            for number in page:
                 if number not in entries:
                     del state.pending[number]
                     missing.append(str(number))
@@ -279,44 +283,44 @@ class MemoryTransport:
                 pending = state.pending[number]
                 state.pending[number] = _Pending(consumer, now, pending.count + 1)
                 deliveries.append(Delivery(stream, str(number), entries[number], pending.count + 1))
-            return Claim(deliveries, missing, str(taken[-1]) if len(taken) == count else None)
+            return Claim(deliveries, missing, str(page[-1]) if len(page) == count else None)
 
     def reclaim_when_due(self) -> None:
         """Do nothing: queues are treated as streams."""
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
         with self._changed:
-            for pending, delivery in self._ours(group, consumer, deliveries):
+            for pending, delivery in self._owned_by(group, consumer, deliveries):
                 pending.delivered_at, pending.count = float("-inf"), delivery.count - 1
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         with self._changed:
-            ours = self._ours(group, consumer, deliveries)
-            for pending, delivery in ours:
+            owned = self._owned_by(group, consumer, deliveries)
+            for pending, delivery in owned:
                 pending.delivered_at, pending.count = time.monotonic(), delivery.count
-            return [delivery for _, delivery in ours]
+            return [delivery for _, delivery in owned]
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         with self._changed:
             pending, entries = self._group(group, stream).pending, self._streams[stream].entries
-            his = [number for number in sorted(pending) if pending[number].consumer == consumer][:count]
-            return [Delivery(stream, str(n), entries[n], pending[n].count) for n in his if n in entries]
+            owned = [number for number in sorted(pending) if pending[number].consumer == consumer][:count]
+            return [Delivery(stream, str(n), entries[n], pending[n].count) for n in owned if n in entries]
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         with self._changed:
-            his = self._ours(group, late, deliveries)
-            for pending, delivery in his:
+            owned = self._owned_by(group, late, deliveries)
+            for pending, delivery in owned:
                 pending.consumer, pending.delivered_at, pending.count = consumer, time.monotonic(), delivery.count
-            return [delivery for _, delivery in his]
+            return [delivery for _, delivery in owned]
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         with self._changed:
-            ours = self._ours(group, consumer, deliveries)
-            for pending, _ in ours:
+            owned = self._owned_by(group, consumer, deliveries)
+            for pending, _ in owned:
                 pending.delivered_at = time.monotonic()
-            return [delivery for _, delivery in ours]
+            return [delivery for _, delivery in owned]
 
-    def _ours(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[tuple[_Pending, Delivery]]:
+    def _owned_by(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[tuple[_Pending, Delivery]]:
         """Return the deliveries pending at `consumer`."""
         found = []
         for delivery in deliveries:
@@ -333,5 +337,5 @@ class MemoryTransport:
     def _group(self, group: str, stream: str) -> _Group:
         found = self._streams.get(stream)
         if found is None or group not in found.groups:
-            raise GroupLost(f"no group {group} at {stream}", "NOGROUP")
+            raise GroupLost(f"stream {stream} has no consumer group {group}", "NOGROUP")
         return found.groups[group]

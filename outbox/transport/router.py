@@ -59,9 +59,9 @@ class Router:
             (self.streams, [stream for stream in streams if not is_queue(stream)]),
             (self.lists, [stream for stream in streams if is_queue(stream)]),
         ]
-        return [(transport, some) for transport, some in parts if some]
+        return [(transport, subset) for transport, subset in parts if subset]
 
-    def _only(self, streams: Sequence[str]) -> Transport:
+    def _transport_for(self, streams: Sequence[str]) -> Transport:
         """Return the single transport for all of a consumer's streams."""
         parts = self._split(streams) or [(self.streams, [])]
         if len(parts) > 1:
@@ -72,8 +72,8 @@ class Router:
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
         found: dict[str, Marker | TransportError | None] = {}
-        for transport, some in self._split(streams):
-            found |= transport.markers(some)
+        for transport, subset in self._split(streams):
+            found |= transport.markers(subset)
         return {stream: found[stream] for stream in streams}
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
@@ -81,20 +81,20 @@ class Router:
 
     @traced
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
-        answers: dict[int, Marker | TransportError | None] = {}
-        unsafe: NotYetSafe | None = None
-        for transport, some in self._split([part.stream for part in parts]):
-            names = set(some)
+        replies: dict[int, Marker | TransportError | None] = {}
+        not_durable: NotYetSafe | None = None
+        for transport, subset in self._split([part.stream for part in parts]):
+            names = set(subset)
             numbers = [number for number, part in enumerate(parts) if part.stream in names]
             try:
                 found = transport.publish([parts[number] for number in numbers])
             except NotYetSafe as error:  # continue: the relay assumes that all parts were published
-                unsafe = error
+                not_durable = error
                 continue
-            answers |= zip(numbers, found, strict=True)
-        if unsafe is not None:
-            raise unsafe
-        return [answers[number] for number in range(len(parts))]
+            replies |= zip(numbers, found, strict=True)
+        if not_durable is not None:
+            raise not_durable
+        return [replies[number] for number in range(len(parts))]
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
         return self.streams.owners(streams)  # queues use the same metadata field
@@ -128,8 +128,8 @@ class Router:
         return self.of(stream).drop_group(group, stream)
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
-        for transport, some in self._split(streams):
-            transport.leave(some, keep_seconds, oldest, stays_seconds)
+        for transport, subset in self._split(streams):
+            transport.leave(subset, keep_seconds, oldest, stays_seconds)
 
     def info(self, stream: str) -> StreamInfo:
         return self.of(stream).info(stream)
@@ -137,15 +137,15 @@ class Router:
     # --- the consumer's side ---
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
-        return self._only(streams).open(group, streams)
+        return self._transport_for(streams).open(group, streams)
 
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
-        return self._only(streams).read(group, consumer, streams, count, block_seconds)
+        return self._transport_for(streams).read(group, consumer, streams, count, block_seconds)
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
-        self._only(_streams(deliveries)).ack(group, deliveries, settled)
+        self._transport_for(_streams(deliveries)).ack(group, deliveries, settled)
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
         self.of(stream).settle(stream, ended)
@@ -159,19 +159,19 @@ class Router:
         self.lists.reclaim_when_due()
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
-        self._only(_streams(deliveries)).hand_back(group, consumer, deliveries)
+        self._transport_for(_streams(deliveries)).hand_back(group, consumer, deliveries)
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._only(_streams(deliveries)).recount(group, consumer, deliveries)
+        return self._transport_for(_streams(deliveries)).recount(group, consumer, deliveries)
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._only(_streams(deliveries)).renew(group, consumer, deliveries)
+        return self._transport_for(_streams(deliveries)).renew(group, consumer, deliveries)
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         return self.of(stream).left(group, consumer, stream, count)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._only(_streams(deliveries)).inherit(group, consumer, late, deliveries)
+        return self._transport_for(_streams(deliveries)).inherit(group, consumer, late, deliveries)
 
     # --- diagnostics ---
 

@@ -132,16 +132,16 @@ class Delivery:
 
 def decode_ahead(deliveries: Sequence[Delivery]) -> None:
     """Decode events in bulk before use. Invalid entries are skipped and raise later, in `Delivery.event`."""
-    for (stream, _, count), alike in groupby(deliveries, _shape):
-        some = list(alike)
+    for (stream, _, count), same_shape in groupby(deliveries, _shape):
+        run = list(same_shape)
         events = (
-            decode_uniform(topic_of(stream), [delivery.fields for delivery in some]) if count == 1 < len(some) else None
+            decode_uniform(topic_of(stream), [delivery.fields for delivery in run]) if count == 1 < len(run) else None
         )
         if events is not None:
-            for delivery, event in zip(some, events, strict=True):
+            for delivery, event in zip(run, events, strict=True):
                 delivery._event = event
             continue
-        for delivery in some:
+        for delivery in run:
             with suppress(UndecodableEntry):
                 delivery.event()
 

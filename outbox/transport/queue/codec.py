@@ -32,16 +32,14 @@ def parse_deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
 
 def _wire_fields(fields: Sequence[bytes]) -> dict[bytes, bytes]:
     """Return the fields without the queue's internal ones."""
-    return {
-        name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")
-    }  # fmt: skip
+    return {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")}
 
 
 def decode_text(value: bytes) -> str:
     return value.decode(errors="backslashreplace")
 
 
-def _instant(value: bytes | None) -> datetime | None:
+def _parse_timestamp(value: bytes | None) -> datetime | None:
     """Parse Unix time in milliseconds. Return None for a missing or invalid value."""
     try:
         return datetime.fromtimestamp(float(value or 0) / 1000, UTC) if value and float(value) > 0 else None
@@ -50,24 +48,24 @@ def _instant(value: bytes | None) -> datetime | None:
 
 
 def parse_job_state(queue: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
-    own = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
-    wired = _wire_fields(fields)
-    priority = wired.get(b"priority", b"normal").decode(errors="replace")
-    error = own.get(b":error")
+    internal = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
+    wire_fields = _wire_fields(fields)
+    priority = wire_fields.get(b"priority", b"normal").decode(errors="replace")
+    error = internal.get(b":error")
     return JobState(
         queue,
         uuid.UUID(decode_text(job_id)),
-        decode_text(own[b":status"]),
-        _instant(own.get(b":since")),
-        _instant(own.get(b":added")),
-        _instant(own.get(b":due")),
+        decode_text(internal[b":status"]),
+        _parse_timestamp(internal.get(b":since")),
+        _parse_timestamp(internal.get(b":added")),
+        _parse_timestamp(internal.get(b":due")),
         priority if priority in ("high", "low") else "normal",
-        int(own.get(b":count", 0)),
-        decode_text(own[b":by"]) if b":by" in own else None,
-        _instant(deadline),
-        own.get(b":result"),
+        int(internal.get(b":count", 0)),
+        decode_text(internal[b":by"]) if b":by" in internal else None,
+        _parse_timestamp(deadline),
+        internal.get(b":result"),
         None if error is None else decode_text(error),
-        wired,
+        wire_fields,
     )
 
 
@@ -81,7 +79,7 @@ def parse_stream_state(
     lowest: bytes,
     undelivered: int,
     idle_ms: bytes,
-    *more: Any,
+    *queue_state: Any,
 ) -> StreamState:
     marker = Marker.parse(text.decode())
     newest = marker.seq if marker else 0
@@ -100,7 +98,7 @@ def parse_stream_state(
                 undelivered,
                 float(idle_ms) / 1000 if idle_ms != b"-1" else None,
                 marker.label if marker else "",
-                more[4],
+                queue_state[4],
             )
         ]
         if group
@@ -111,12 +109,14 @@ def parse_stream_state(
 
 def parse_queue_state(queue: str, state: Sequence[Any]) -> QueueState:
     group, running = state[3:5]
-    high, normal, low, delayed, orphaned, oldest, due, ended, now = state[9:]
+    high, normal, low, delayed, orphaned, oldest, due, finished, now = state[9:]
     counts = {"ready": high + normal + low, "delayed": delayed, "running": running}
-    counts |= {decode_text(status): number for status, number in zip(ended[::2], ended[1::2], strict=True)}
-    waits = max(0.0, (float(now) - float(oldest)) / 1000) if oldest else None
+    counts |= {decode_text(status): number for status, number in zip(finished[::2], finished[1::2], strict=True)}
+    oldest_ready_seconds = max(0.0, (float(now) - float(oldest)) / 1000) if oldest else None
     ready = {"high": high, "normal": normal, "low": low}
-    return QueueState(queue, counts, orphaned, waits, _instant(due), decode_text(group) or None, ready)
+    return QueueState(
+        queue, counts, orphaned, oldest_ready_seconds, _parse_timestamp(due), decode_text(group) or None, ready
+    )
 
 
 def job_row(job: Event) -> tuple[Any, ...]:

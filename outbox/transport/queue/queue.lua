@@ -30,20 +30,20 @@
 -- Every outstanding job is in :batches and in exactly one of the ready lists, :delayed and :processing. No key has a
 -- TTL.
 
-local call, base, relay = redis.call, KEYS[1], KEYS[2]
+local call, base, metadata = redis.call, KEYS[1], KEYS[2]
 local high, normal, low = base .. ':ready:high', base .. ':ready:normal', base .. ':ready:low'
 local processing, claims, delayed = base .. ':processing', base .. ':claims', base .. ':delayed'
 local batches, completed, failed = base .. ':batches', base .. ':completed', base .. ':failed'
-local job, prefix = base .. ':job:', #base + 6
+local job = base .. ':job:'
 
 local function clock()  -- milliseconds, with a fraction
   local now = call('TIME')
   return now[1] * 1000 + now[2] / 1000
 end
 
-local function whole(number) return string.format('%.0f', math.floor(number)) end
+local function format_int(number) return string.format('%.0f', math.floor(number)) end
 
-local function exact(number) return string.format('%.3f', number) end
+local function format_ms(number) return string.format('%.3f', number) end
 
 local function in_chunks(command, key, arguments)  -- chunks fit Lua's unpack limit; an even size preserves pairs
   for first = 1, #arguments, 1000 do
@@ -54,14 +54,15 @@ end
 local function sizes()  -- size of each key; fails before any write if a key has the wrong type
   local n = {high = call('LLEN', high), normal = call('LLEN', normal), low = call('LLEN', low),
     processing = call('HLEN', processing), claims = call('ZCARD', claims), delayed = call('ZCARD', delayed),
-    batches = call('ZCARD', batches), completed = call('ZCARD', completed), failed = call('ZCARD', failed), relay = call('HLEN', relay)}
+    batches = call('ZCARD', batches), completed = call('ZCARD', completed), failed = call('ZCARD', failed),
+    metadata = call('HLEN', metadata)}
   n.ready = n.high + n.normal + n.low
   n.all = n.ready + n.delayed + n.processing
   return n
 end
 
-local function look(n)  -- the marker ('' for none) and the outstanding job count (nil if unknown)
-  local found = call('HMGET', relay, 'batch', 'added', 'ended')
+local function read_marker(n)  -- the marker ('' for none) and the outstanding job count (nil if unknown)
+  local found = call('HMGET', metadata, 'batch', 'added', 'ended')
   local batch = string.match(found[1] or '', '^%d+:%d+:[%w-]+$') or ''
   local outstanding = (tonumber(string.match(found[2] or '', '^%d+$')) or -1)
     - (tonumber(string.match(found[3] or '0', '^%d+$')) or 0)
@@ -70,21 +71,21 @@ local function look(n)  -- the marker ('' for none) and the outstanding job coun
   return batch, outstanding
 end
 
-local function state(id, ...)  -- the given job fields; empty if the key has the wrong type
+local function job_fields(id, ...)  -- the given job fields; empty if the key has the wrong type
   local found = redis.pcall('HMGET', job .. id, ...)
   return found.err and {} or found
 end
 
 local function is_outstanding(status) return status == 'delayed' or status == 'ready' or status == 'running' end
 
-local function trim(key, most)  -- limit a history to its newest IDs and delete the older jobs
-  local over = call('ZCARD', key) - most
-  if over <= 0 then return end
-  local oldest = call('ZPOPMIN', key, over)
+local function trim(key, max_count)  -- limit a history to its newest IDs and delete the older jobs
+  local excess = call('ZCARD', key) - max_count
+  if excess <= 0 then return end
+  local oldest = call('ZPOPMIN', key, excess)
   for first = 1, #oldest, 200 do
     local keys = {}
     for each = first, math.min(first + 199, #oldest), 2 do  -- a lost job may have been republished
-      if not is_outstanding(state(oldest[each], ':status')[1]) then keys[#keys + 1] = job .. oldest[each] end
+      if not is_outstanding(job_fields(oldest[each], ':status')[1]) then keys[#keys + 1] = job .. oldest[each] end
     end
     if #keys > 0 then call('DEL', unpack(keys)) end
   end
@@ -96,8 +97,8 @@ local function wake(n)  -- workers wait only if no job was ready; channel permis
   if n.ready == 0 then redis.pcall('PUBLISH', base .. ':wake', '') end
 end
 
-local function checked_group(group)  -- an error reply unless this consumer owns the queue
-  if call('HGET', relay, 'group') == group then return nil end
+local function check_owner(group)  -- an error reply unless this consumer owns the queue
+  if call('HGET', metadata, 'group') == group then return nil end
   return redis.error_reply('NOGROUP this queue is not owned by consumer ' .. group)
 end
 

@@ -14,62 +14,64 @@
 
 local n, time = sizes(), clock()
 
-local function shown(id) return {id, call('ZSCORE', claims, id) or '', call('HGETALL', job .. id)} end
+local function describe(id) return {id, call('ZSCORE', claims, id) or '', call('HGETALL', job .. id)} end
 
 if ARGV[1] == 'after' then
   return call('ZREVRANGEBYSCORE', batches, '9007199254740992', '(' .. ARGV[2], 'LIMIT', 0, ARGV[3])
 elseif ARGV[1] == 'job' then
-  return state(ARGV[2], ':status')[1] and shown(ARGV[2]) or {}
+  return job_fields(ARGV[2], ':status')[1] and describe(ARGV[2]) or {}
 elseif ARGV[1] == 'jobs' then
-  local status, most, skip, ids, found = ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4]), {}, {}
+  local status, max_count, skip, ids, found = ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4]), {}, {}
   if status == 'ready' then
     for _, list in ipairs({high, normal, low}) do
       local length = call('LLEN', list)
-      local page = call('LRANGE', list, skip, skip + most - #ids - 1)
-      if #ids < most then for _, id in ipairs(page) do ids[#ids + 1] = id end end
+      local page = call('LRANGE', list, skip, skip + max_count - #ids - 1)
+      if #ids < max_count then for _, id in ipairs(page) do ids[#ids + 1] = id end end
       skip = math.max(0, skip - length)
     end
   elseif status == 'delayed' then
-    ids = call('ZRANGE', delayed, skip, skip + most - 1)
+    ids = call('ZRANGE', delayed, skip, skip + max_count - 1)
   else
-    local all = status == 'running' and call('HKEYS', processing) or call('ZREVRANGE', status == 'completed' and completed or failed, 0, -1)
+    local all = status == 'running' and call('HKEYS', processing)
+      or call('ZREVRANGE', status == 'completed' and completed or failed, 0, -1)
     if status == 'running' then table.sort(all) end
     for _, id in ipairs(all) do
-      if state(id, ':status')[1] == status then
-        if skip > 0 then skip = skip - 1 elseif #ids < most then ids[#ids + 1] = id end
+      if job_fields(id, ':status')[1] == status then
+        if skip > 0 then skip = skip - 1 elseif #ids < max_count then ids[#ids + 1] = id end
       end
     end
   end
-  for _, id in ipairs(ids) do if state(id, ':status')[1] then found[#found + 1] = shown(id) end end
+  for _, id in ipairs(ids) do if job_fields(id, ':status')[1] then found[#found + 1] = describe(id) end end
   return found
 end
 
-local marker, outstanding = look(n)
+local marker, outstanding = read_marker(n)
 local missing = outstanding and math.max(math.abs(outstanding - n.all), math.abs(outstanding - n.batches)) or 0
-local others = call('HMGET', relay, 'group', 'asked')
+local consumer = call('HMGET', metadata, 'group', 'asked')
 local lowest = call('ZRANGE', batches, 0, 0, 'WITHSCORES')[2] or ''
 local oldest
 for _, list in ipairs({high, normal, low}) do
   for _, at in ipairs({0, -1}) do
     local id = call('LINDEX', list, at)
-    local since = id and tonumber(state(id, ':since')[1])
+    local since = id and tonumber(job_fields(id, ':since')[1])
     if since then oldest = math.min(oldest or since, since) end
   end
 end
-local expired = call('ZCOUNT', claims, '-inf', exact(time))
+local expired = call('ZCOUNT', claims, '-inf', format_ms(time))
 local counts = {}
 for _, key in ipairs(ARGV[2] == 'ended' and {completed, failed} or {}) do
   for _, id in ipairs(call('ZRANGE', key, 0, -1)) do
-    local status = state(id, ':status')[1] or 'failed'
+    local status = job_fields(id, ':status')[1] or 'failed'
     counts[status] = (counts[status] or 0) + 1
   end
 end
 local flat = {}
 for status, count in pairs(counts) do flat[#flat + 1], flat[#flat + 2] = status, count end
 return {
-  outstanding or n.all, missing, marker, others[1] or '', n.processing, call('ZRANGE', claims, 0, 0)[1] or '',
+  outstanding or n.all, missing, marker, consumer[1] or '', n.processing, call('ZRANGE', claims, 0, 0)[1] or '',
   lowest == 'inf' and '' or lowest, n.ready + n.delayed,
-  others[2] and whole(math.max(0, time - (tonumber(others[2]) or 0))) or '-1', n.high, n.normal, n.low, n.delayed,
-  expired + math.max(0, n.processing - n.claims), oldest and whole(oldest) or '',
-  call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2] or '', flat, exact(time),
+  consumer[2] and format_int(math.max(0, time - (tonumber(consumer[2]) or 0))) or '-1',
+  n.high, n.normal, n.low, n.delayed,
+  expired + math.max(0, n.processing - n.claims), oldest and format_int(oldest) or '',
+  call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2] or '', flat, format_ms(time),
 }

@@ -13,11 +13,13 @@
 -- All checks precede the first write, which is rejected when memory is full, so a batch is added atomically.
 
 local n = sizes()
-local marker, outstanding = look(n)
+local marker, outstanding = read_marker(n)
 local mode = ARGV[6]
-if mode ~= 'enqueue' and (ARGV[2] == '' or marker ~= ARGV[1] or (marker == ARGV[2] and mode == '')) then return marker end
+if mode ~= 'enqueue' and (ARGV[2] == '' or marker ~= ARGV[1] or (marker == ARGV[2] and mode == '')) then
+  return marker
+end
 
-local function due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malformed, which the consumer reports
+local function parse_due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malformed, which the consumer reports
   local year, month, day, hour, minute, second, rest =
     string.match(text, '^(%d%d%d%d)-(%d%d)-(%d%d)[Tt ](%d%d):(%d%d):(%d%d)(.*)$')
   if not year then return 0 end
@@ -27,8 +29,8 @@ local function due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malforme
   hours, minutes = tonumber(hours) or 0, tonumber(minutes) or 0
   local offset = (hours * 60 + minutes) * (sign == '-' and -1 or 1)
   year, month, day = tonumber(year), tonumber(month), tonumber(day)
-  local longest = month == 2 and 29 or (month == 4 or month == 6 or month == 9 or month == 11) and 30 or 31
-  if month < 1 or month > 12 or day < 1 or day > longest or hour + 0 > 23 or minute + 0 > 59 or second + 0 > 60
+  local month_days = month == 2 and 29 or (month == 4 or month == 6 or month == 9 or month == 11) and 30 or 31
+  if month < 1 or month > 12 or day < 1 or day > month_days or hour + 0 > 23 or minute + 0 > 59 or second + 0 > 60
       or hours > 23 or minutes > 59 then
     return 0
   end
@@ -40,8 +42,8 @@ local function due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malforme
 end
 
 local time, restart = clock(), mode == 'restart'
-local damage = restart and (not outstanding or outstanding ~= n.all or n.batches ~= n.all)
-local distrust = damage or (not restart and call('HEXISTS', relay, 'damaged') == 1)
+local damaged = restart and (not outstanding or outstanding ~= n.all or n.batches ~= n.all)
+local verify_lists = damaged or (not restart and call('HEXISTS', metadata, 'damaged') == 1)
   or (mode == 'enqueue' and outstanding ~= n.all)
 local listed
 local function in_list(id)
@@ -54,54 +56,54 @@ local function in_list(id)
   return listed[id]
 end
 
-local function is_there(id, status)  -- verify that the job is outstanding; for 'enqueue', finished jobs count too
-  if status == 'ready' then return not distrust or in_list(id) end
+local function is_present(id, status)  -- verify that the job is outstanding; for 'enqueue', finished jobs count too
+  if status == 'ready' then return not verify_lists or in_list(id) end
   if status == 'delayed' then return call('ZSCORE', delayed, id) end
   if status == 'running' then return call('HEXISTS', processing, id) == 1 or call('ZSCORE', claims, id) end
   return mode == 'enqueue'
 end
 
 local runs, seen, known, added = cmsgpack.unpack(ARGV[4]), {}, {}, {}
-local before, gone = {}, {}  -- IDs still in the queue, and IDs that have left it
+local existing, stale = {}, {}  -- IDs still in the queue, and IDs that have left it
 for _, run in ipairs(runs) do
   for field, name in ipairs(run[1]) do
     if name == 'id' then
       for _, id in ipairs(run[field + 1]) do
         local status = seen[id] and 'seen' or call('HGET', job .. id, ':status')
-        local there = status and (seen[id] or is_there(id, status))
-        if status and not there then gone[id] = true end
+        local present = status and (seen[id] or is_present(id, status))
+        if status and not present then stale[id] = true end
         seen[id] = true
-        known[#known + 1] = there and true or false
-        added[#added + 1] = there and 0 or 1
-        if there then before[#before + 1] = id end
+        known[#known + 1] = present and true or false
+        added[#added + 1] = present and 0 or 1
+        if present then existing[#existing + 1] = id end
       end
     end
   end
 end
 
 local number = mode ~= 'enqueue' and mode ~= 'append' and string.match(ARGV[2], '^%d+:(%d+):') or '+inf'
-if #known > 0 and mode ~= 'enqueue' then call('HSET', relay, 'lanes', ARGV[3], 'keep', ARGV[5]) end
-if mode ~= 'enqueue' and #known == 0 then call('HSET', relay, 'batch', ARGV[2]) end
-if damage then  -- rebuild the counters and :batches from the remaining jobs
+if #known > 0 and mode ~= 'enqueue' then call('HSET', metadata, 'lanes', ARGV[3], 'keep', ARGV[5]) end
+if mode ~= 'enqueue' and #known == 0 then call('HSET', metadata, 'batch', ARGV[2]) end
+if damaged then  -- rebuild the counters and :batches from the remaining jobs
   for _, id in ipairs(call('ZRANGE', claims, 0, -1)) do
-    local found = state(id, ':status', ':by')
+    local found = job_fields(id, ':status', ':by')
     if found[1] == 'running' then call('HSETNX', processing, id, found[2] or '') end
   end
   call('DEL', batches)
-  local ids, once = {}, {}
-  local function keep(those)  -- returns the IDs not seen before; a duplicate would be reported as missing
+  local ids, indexed = {}, {}
+  local function index_new(candidates)  -- returns the IDs not seen before; a duplicate would be reported as missing
     local rest = {}
-    for _, id in ipairs(those) do
-      if not once[id] then
-        once[id], rest[#rest + 1] = true, id
+    for _, id in ipairs(candidates) do
+      if not indexed[id] then
+        indexed[id], rest[#rest + 1] = true, id
         ids[#ids + 1], ids[#ids + 2] = '+inf', id
       end
     end
     return rest
   end
   for _, id in ipairs(call('HKEYS', processing)) do
-    if (state(id, ':status')[1] or 'running') == 'running' then
-      keep({id})
+    if (job_fields(id, ':status')[1] or 'running') == 'running' then
+      index_new({id})
     else
       call('HDEL', processing, id)
       call('ZREM', claims, id)
@@ -110,7 +112,7 @@ if damage then  -- rebuild the counters and :batches from the remaining jobs
   n.ready = 0
   for _, list in ipairs({high, normal, low}) do
     local all = call('LRANGE', list, 0, -1)
-    local rest = keep(all)
+    local rest = index_new(all)
     if #rest < #all then
       call('DEL', list)
       in_chunks('RPUSH', list, rest)
@@ -118,22 +120,23 @@ if damage then  -- rebuild the counters and :batches from the remaining jobs
     n.ready = n.ready + #rest
   end
   for _, id in ipairs(call('ZRANGE', delayed, 0, -1)) do
-    if once[id] and state(id, ':status')[1] ~= 'delayed' then
+    if indexed[id] and job_fields(id, ':status')[1] ~= 'delayed' then
       call('ZREM', delayed, id)
       n.delayed = n.delayed - 1
     else
-      keep({id})
+      index_new({id})
     end
   end
   in_chunks('ZADD', batches, ids)
-  call('HSET', relay, 'added', whole(n.ready + n.delayed + call('HLEN', processing)), 'ended', '0', 'damaged', '1')
+  call('HSET', metadata, 'added', format_int(n.ready + n.delayed + call('HLEN', processing)),
+    'ended', '0', 'damaged', '1')
 elseif restart then
-  call('HDEL', relay, 'damaged')
+  call('HDEL', metadata, 'damaged')
 end
-if restart then call('HDEL', relay, 'replayed') end
+if restart then call('HDEL', metadata, 'replayed') end
 
-local lists, new, numbers, earliest = {[high] = {}, [normal] = {}, [low] = {}}, 0, {}, nil
-local now = whole(time)
+local lists, new, batch_scores, earliest = {[high] = {}, [normal] = {}, [low] = {}}, 0, {}, nil
+local now = format_int(time)
 local position = 0
 for _, run in ipairs(runs) do
   local names, arguments, columns, id_at, priority_at, due_at, lifo_at = run[1], {}, {}, nil, nil, nil, nil
@@ -143,44 +146,45 @@ for _, run in ipairs(runs) do
     if name == 'id' then id_at = field elseif name == 'priority' then priority_at = field
     elseif name == 'runat' then due_at = field elseif name == 'lifo' then lifo_at = field end
   end
-  local own = 2 * #names
-  arguments[own + 1], arguments[own + 3], arguments[own + 4] = ':status', ':added', now
-  arguments[own + 5], arguments[own + 6] = ':since', now
+  local wire_length = 2 * #names
+  arguments[wire_length + 1], arguments[wire_length + 3], arguments[wire_length + 4] = ':status', ':added', now
+  arguments[wire_length + 5], arguments[wire_length + 6] = ':since', now
   for entry = 1, id_at and #columns[1] or 0 do
     position = position + 1
     if not known[position] then
       for field = 1, #names do arguments[2 * field] = columns[field][entry] end
-      local id, when = columns[id_at][entry], due_at and due(columns[due_at][entry]) or 0
+      local id, due_ms = columns[id_at][entry], due_at and parse_due(columns[due_at][entry]) or 0
       local list = list_of(priority_at and columns[priority_at][entry])
-      if gone[id] then
+      if stale[id] then
         call('DEL', job .. id)
         call('ZREM', completed, id)
         call('ZREM', failed, id)
       end
-      local later = when > time
-      arguments[own + 2] = later and 'delayed' or 'ready'
-      arguments[own + 7], arguments[own + 8] = due_at and ':due' or nil, due_at and whole(when) or nil
+      local is_delayed = due_ms > time
+      arguments[wire_length + 2] = is_delayed and 'delayed' or 'ready'
+      arguments[wire_length + 7] = due_at and ':due' or nil
+      arguments[wire_length + 8] = due_at and format_int(due_ms) or nil
       in_chunks('HSET', job .. id, arguments)
-      if later then
-        call('ZADD', delayed, whole(when), id)
-        earliest = math.min(earliest or when, when)
+      if is_delayed then
+        call('ZADD', delayed, format_int(due_ms), id)
+        earliest = math.min(earliest or due_ms, due_ms)
       elseif lifo_at and columns[lifo_at][entry] == '1' then
         call('LPUSH', list, id)
       else
         lists[list][#lists[list] + 1] = id
       end
       new = new + 1
-      numbers[#numbers + 1], numbers[#numbers + 2] = number, id
+      batch_scores[#batch_scores + 1], batch_scores[#batch_scores + 2] = number, id
     end
   end
 end
 for list, ids in pairs(lists) do in_chunks('RPUSH', list, ids) end
 if number ~= '+inf' then
-  for _, id in ipairs(before) do numbers[#numbers + 1], numbers[#numbers + 2] = number, id end
+  for _, id in ipairs(existing) do batch_scores[#batch_scores + 1], batch_scores[#batch_scores + 2] = number, id end
 end
-in_chunks('ZADD', batches, numbers)
+in_chunks('ZADD', batches, batch_scores)
 if new > 0 then
-  call('HINCRBY', relay, 'added', new)
+  call('HINCRBY', metadata, 'added', new)
   local first = earliest and call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2]
   if n.ready == 0 and (call('LLEN', high) + call('LLEN', normal) + call('LLEN', low) > 0
       or (first and tonumber(first) >= earliest)) then
@@ -188,12 +192,14 @@ if new > 0 then
   end
 end
 if mode == 'enqueue' then return added end
-if ARGV[7] ~= '' and not (marker ~= '' and call('HGET', relay, 'outbox')) then call('HSET', relay, 'outbox', ARGV[7]) end
-if mode == 'append' then
-  local began, steps = string.match(call('HGET', relay, 'replayed') or '', '^(%d+):(%d+)$')
-  if not began then began, steps = whole(time * 1000), 0 end
-  call('HSET', relay, 'replayed', began .. ':' .. whole(steps + 1))
+if ARGV[7] ~= '' and not (marker ~= '' and call('HGET', metadata, 'outbox')) then
+  call('HSET', metadata, 'outbox', ARGV[7])
 end
-if call('HEXISTS', relay, 'added') == 0 then call('HSET', relay, 'added', '0') end
-call('HSET', relay, 'batch', ARGV[2])
+if mode == 'append' then
+  local started, appends = string.match(call('HGET', metadata, 'replayed') or '', '^(%d+):(%d+)$')
+  if not started then started, appends = format_int(time * 1000), 0 end
+  call('HSET', metadata, 'replayed', started .. ':' .. format_int(appends + 1))
+end
+if call('HEXISTS', metadata, 'added') == 0 then call('HSET', metadata, 'added', '0') end
+call('HSET', metadata, 'batch', ARGV[2])
 return ARGV[2]

@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import redis
 
-from outbox.envelope import QUEUE_PREFIX, Event, is_queue, wire
-from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
+from outbox.envelope import QUEUE_PREFIX, Event, wire
+from outbox.errors import StreamUnusable, TransportError
 from outbox.transport.naming import queue_of
 from outbox.transport.queue.codec import (
     decode_text,
@@ -38,29 +38,24 @@ from outbox.transport.queue.codec import (
     parse_stream_state,
     split_receipt,
 )
-from outbox.transport.queue.listeners import ListenerPool
+from outbox.transport.queue.reader import QueueReader
+from outbox.transport.queue.registry import QueueRegistry
+from outbox.transport.queue.scripts import CLAIM, GROUP, HOLD, INSPECT, PUBLISH, SETTLE, log_lost
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script, packed
-from outbox.transport.redis.servers import Server, answer
+from outbox.transport.redis.servers import Server
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
 
 _log = logging.getLogger("outbox.transport.list")
 
 #: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000
-_CLAIM = Script.of("queue/queue", "queue/queue_claim", flags="allow-oom")
-_HOLD = Script.of("queue/queue", "queue/queue_hold", flags="allow-oom")
-_SETTLE = Script.of("queue/queue", "queue/queue_settle", flags="allow-oom")
-_INSPECT = Script.of("queue/queue", "queue/queue_inspect")
-_GROUP = Script.of("queue/queue", "queue/queue_group", flags="allow-oom")  # draining a full server needs a consumer
 #: Maximum jobs per queue that one `ListTransport.reclaim` call requeues.
-_RECLAIMED = 128
-#: Maximum wait for a notification, which may be lost.
-_LONGEST_WAIT_SECONDS = 1.0
-#: Interval at which producers register a queue again.
-_REGISTER_SECONDS = 10.0
+_RECLAIM_LIMIT = 128
+#: Delay before a failed reclaim is retried.
+_RECLAIM_RETRY_SECONDS = 1.0
 _COMPLETED = Settled("completed")
 
 
@@ -72,7 +67,7 @@ class ListTransport(RelayedTransport):
         kept: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
     """
 
-    _PUBLISH = Script.of("queue/queue", "queue/queue_publish")
+    _PUBLISH = PUBLISH
 
     def __init__(
         self,
@@ -84,21 +79,19 @@ class ListTransport(RelayedTransport):
         kept: int = KEPT,
     ) -> None:
         super().__init__(client, prefix, wait)
-        self._claim_seconds, self._claim_ms, self._kept = claim_seconds, round(claim_seconds * 1000), kept
+        self._claim_seconds, self._claim_ms, self._history_size = claim_seconds, round(claim_seconds * 1000), kept
         self._reclaim_due = 0.0
-        self._register_due: dict[str, float] = {}
-        self._listeners = ListenerPool(self._servers)
-        #: Read errors by group and stream, deferred because other queues returned jobs.
-        self._deferred_errors: dict[tuple[str, str], TransportError] = {}
+        self._registry = QueueRegistry(self._servers, prefix)
+        self._reader = QueueReader(self._servers, self._script, self._key, self._claim_ms, kept)
 
     def close(self) -> None:
-        self._listeners.close()
+        self._reader.close()
         super().close()
 
-    # --- the relay's side ---
+    # --- relay operations ---
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
-        self._register(streams)
+        self._registry.register(streams)
         super().leave(streams, keep_seconds, oldest, stays_seconds)
 
     def inspect(
@@ -109,11 +102,11 @@ class ListTransport(RelayedTransport):
         Jobs start out of order, so `GroupState.delivered` is the newest batch and `undelivered` counts all jobs that
         have not started.
         """
-        return parse_stream_state(*self._run_on_queue(stream, _INSPECT, "state"))
+        return parse_stream_state(*self._run_on_queue(stream, INSPECT, "state"))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
         """Inspect several queues in one round trip."""
-        replies = self._script(_INSPECT, [(stream, ("state",)) for stream in streams])
+        replies = self._script(INSPECT, [(stream, ("state",)) for stream in streams])
         return {
             stream: reply if isinstance(reply, TransportError) else parse_stream_state(*reply)
             for stream, reply in zip(streams, replies, strict=True)
@@ -122,7 +115,7 @@ class ListTransport(RelayedTransport):
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
         """Return the IDs of outstanding jobs only."""
         ids = []
-        for each in self._run_on_queue(stream, _INSPECT, "after", batch, limit):
+        for each in self._run_on_queue(stream, INSPECT, "after", batch, limit):
             with suppress(ValueError):  # written externally
                 ids.append(uuid.UUID(each.decode(errors="replace")))
         return ids
@@ -133,74 +126,29 @@ class ListTransport(RelayedTransport):
     def drop_group(self, group: str, stream: str) -> bool:
         """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
-            return bool(self._run_on_queue(stream, _GROUP, "drop", group) == 1)
+            return bool(self._run_on_queue(stream, GROUP, "drop", group) == 1)
         except StreamUnusable:  # there is no such queue
             return False
 
-    # --- the consumer's side ---
+    # --- consumer operations ---
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
-        self._register(streams)
-        return self._opened(streams, self._script(_GROUP, [(stream, ("open", group)) for stream in streams]))
+        self._registry.register(streams)
+        return self._opened(streams, self._script(GROUP, [(stream, ("open", group)) for stream in streams]))
 
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
-        end = time.monotonic() + block_seconds
-        found, delay = self._read(group, consumer, streams, count)
-        if found or block_seconds <= 0:
-            return found
-        channels = [f"{self._key(stream)}:wake" for stream in streams]
-        listener = self._listeners.acquire()
-        try:
-            while not found and (left := end - time.monotonic()) > 0:
-                self._listeners.wait(listener, channels, min(left, delay, _LONGEST_WAIT_SECONDS))
-                found, delay = self._read(group, consumer, streams, count)
-        finally:
-            if found:
-                listener.unsubscribe()  # notifications would accumulate while the worker is busy
-            self._listeners.release(listener)
-        return found
-
-    def _read(self, group: str, consumer: str, streams: Sequence[str], count: int) -> tuple[list[Delivery], float]:
-        """Return up to `count` jobs per queue, and the seconds until the next job is due.
-
-        If some queues fail while others return jobs, the next call raises the error. Otherwise the failed queues would
-        not be reopened as long as the others have jobs.
-        """
-        for error in [self._deferred_errors.pop((group, stream), None) for stream in streams]:
-            if error is not None:
-                raise error
-        token = secrets.token_hex(8)
-        arguments = ("ready", self._claim_ms, count, self._kept, group, consumer, token)
-        replies = self._script(_CLAIM, [(stream, arguments) for stream in streams])
-        found: list[Delivery] = []
-        failed: dict[str, TransportError] = {}
-        delay = float("inf")
-        for stream, reply in zip(streams, replies, strict=True):
-            if isinstance(reply, TransportError):
-                failed[stream] = reply
-                continue
-            jobs, lost, due_ms = reply
-            self._log_lost(stream, lost)
-            found += parse_deliveries(stream, jobs)
-            if due_ms >= 0:
-                delay = min(delay, due_ms / 1000)
-        if failed and not found:
-            raise next(iter(failed.values()))
-        for stream, error in failed.items():
-            if not isinstance(error, TransportUnavailable):
-                self._deferred_errors[group, stream] = error
-        return found, delay
+        return self._reader.read(group, consumer, streams, count, block_seconds)
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         """Acknowledge jobs, except those that another worker has since claimed."""
         pairs = zip(deliveries, settled or [_COMPLETED] * len(deliveries), strict=True)
         calls: dict[str, list[Any]] = {}
-        for delivery, what in pairs:
-            arguments = calls.setdefault(delivery.stream, ["ack", self._kept])
-            arguments += [*split_receipt(delivery.receipt), *encode_outcome(what)]
-        replies = self._script(_SETTLE, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
+        for delivery, outcome in pairs:
+            arguments = calls.setdefault(delivery.stream, ["ack", self._history_size])
+            arguments += [*split_receipt(delivery.receipt), *encode_outcome(outcome)]
+        replies = self._script(SETTLE, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
         raise_unless_recoverable(replies)
         for stream, reply in zip(calls, replies, strict=True):
             if not isinstance(reply, TransportError) and reply:
@@ -214,20 +162,20 @@ class ListTransport(RelayedTransport):
                 )
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        arguments = [part for event_id, what in ended.items() for part in (event_id, "", *encode_outcome(what))]
+        arguments = [part for event_id, outcome in ended.items() for part in (event_id, "", *encode_outcome(outcome))]
         if arguments:
-            self._run_on_queue(stream, _SETTLE, "settle", self._kept, *arguments)
+            self._run_on_queue(stream, SETTLE, "settle", self._history_size, *arguments)
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
-        jobs, lost, began = self._run_on_queue(
+        jobs, lost, next_cursor = self._run_on_queue(
             stream,
-            _CLAIM,
+            CLAIM,
             "overdue",
             self._claim_ms,
             count,
-            self._kept,
+            self._history_size,
             group,
             consumer,
             secrets.token_hex(8),
@@ -235,7 +183,9 @@ class ListTransport(RelayedTransport):
             cursor or "",
         )
         return Claim(
-            parse_deliveries(stream, jobs), [each.decode(errors="replace") for each in lost], began.decode() or None
+            parse_deliveries(stream, jobs),
+            [each.decode(errors="replace") for each in lost],
+            next_cursor.decode() or None,
         )
 
     def reclaim(self) -> int:
@@ -246,10 +196,10 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue is usable.
         """
-        arguments = ("reclaim", self._claim_ms, _RECLAIMED, self._kept, "", "", "")
+        arguments = ("reclaim", self._claim_ms, _RECLAIM_LIMIT, self._history_size, "", "", "")
         requeued = 0
-        for stream, (_, lost, ready) in self._run_on_each(self._known(), _CLAIM, arguments, logging.DEBUG):
-            self._log_lost(stream, lost)
+        for stream, (_, lost, ready) in self._run_on_each(self._registry.streams(), CLAIM, arguments, logging.DEBUG):
+            log_lost(stream, lost)
             requeued += ready
             if ready:
                 _log.info(
@@ -269,47 +219,56 @@ class ListTransport(RelayedTransport):
         if time.monotonic() >= self._reclaim_due:
             delay = self._claim_seconds / 4
             try:
-                if self.reclaim() >= _RECLAIMED:
+                if self.reclaim() >= _RECLAIM_LIMIT:
                     delay = 0
             except StreamUnusable:  # permission denied: the server logs each denial, so do not retry early
                 pass
             except TransportError:
-                delay = _LONGEST_WAIT_SECONDS
+                delay = _RECLAIM_RETRY_SECONDS
                 raise
             finally:
                 self._reclaim_due = time.monotonic() + delay
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
-        self._hold("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])
+        self._update_claims("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._hold("keep", consumer, consumer, [(d, d.count) for d in deliveries], absent=False)
+        return self._update_claims("keep", consumer, consumer, [(d, d.count) for d in deliveries], include_failed=False)
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._hold("keep", consumer, consumer, [(d, "") for d in deliveries])
+        return self._update_claims("keep", consumer, consumer, [(d, "") for d in deliveries])
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        jobs, _, _ = self._run_on_queue(stream, _CLAIM, "left", self._claim_ms, count, self._kept, group, consumer, "")
+        jobs, _, _ = self._run_on_queue(
+            stream, CLAIM, "left", self._claim_ms, count, self._history_size, group, consumer, ""
+        )
         return parse_deliveries(stream, jobs)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._hold("keep", consumer, late, [(d, d.count) for d in deliveries], absent=False)
+        return self._update_claims("keep", consumer, late, [(d, d.count) for d in deliveries], include_failed=False)
 
-    def _hold(
-        self, what: str, consumer: str, late: str, counts: Sequence[tuple[Delivery, int | str]], absent: bool = True
+    def _update_claims(
+        self,
+        mode: str,
+        consumer: str,
+        owner: str,
+        counts: Sequence[tuple[Delivery, int | str]],
+        include_failed: bool = True,
     ) -> list[Delivery]:
-        """Update and return the deliveries that `late` owned. With `absent`, also return those of failed queues."""
+        """Update and return the deliveries of `owner`. `include_failed` also returns those of failed queues."""
         calls: dict[str, list[Any]] = {}
         for delivery, count in counts:
-            arguments = calls.setdefault(delivery.stream, [what, self._claim_ms, consumer, late])
+            arguments = calls.setdefault(delivery.stream, [mode, self._claim_ms, consumer, owner])
             arguments += [*split_receipt(delivery.receipt), count]
-        replies = self._script(_HOLD, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
+        replies = self._script(HOLD, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
         raise_unless_recoverable(replies)
         owned: dict[str, set[str] | None] = {
             stream: None if isinstance(reply, TransportError) else set(map(decode_text, reply))
             for stream, reply in zip(calls, replies, strict=True)
         }
-        return [d for d, _ in counts if (absent if (receipts := owned[d.stream]) is None else d.receipt in receipts)]
+        return [
+            d for d, _ in counts if (include_failed if (receipts := owned[d.stream]) is None else d.receipt in receipts)
+        ]
 
     # --- job submission and status ---
 
@@ -327,7 +286,7 @@ class ListTransport(RelayedTransport):
         """
         order = sorted(range(len(jobs)), key=lambda number: jobs[number].topic)
         streams = [(stream, list(numbers)) for stream, numbers in groupby(order, key=lambda number: jobs[number].topic)]
-        self._register([stream for stream, _ in streams if time.monotonic() >= self._register_due.get(stream, 0.0)])
+        self._registry.register_if_due(stream for stream, _ in streams)
         replies = self._script(
             self._PUBLISH,
             [
@@ -339,8 +298,8 @@ class ListTransport(RelayedTransport):
         for (_, numbers), reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
                 raise reply
-            for number, one in zip(numbers, reply, strict=True):
-                added[number] = one == 1
+            for number, flag in zip(numbers, reply, strict=True):
+                added[number] = flag == 1
         return added
 
     def job(self, queue: str, job_id: uuid.UUID) -> JobState | None:
@@ -349,7 +308,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        found = self._run_on_queue(QUEUE_PREFIX + queue, _INSPECT, "job", job_id)
+        found = self._run_on_queue(QUEUE_PREFIX + queue, INSPECT, "job", job_id)
         return parse_job_state(queue, *found) if found else None
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
@@ -362,7 +321,7 @@ class ListTransport(RelayedTransport):
             TransportError: The queue cannot be read.
         """
         states = []
-        for each in self._run_on_queue(QUEUE_PREFIX + queue, _INSPECT, "jobs", status, limit, after):
+        for each in self._run_on_queue(QUEUE_PREFIX + queue, INSPECT, "jobs", status, limit, after):
             with suppress(ValueError):  # written externally
                 states.append(parse_job_state(queue, *each))
         return states
@@ -375,8 +334,10 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be used.
         """
-        was = self._run_on_queue(QUEUE_PREFIX + queue, _SETTLE, "cancel", self._kept, job_id, "", "", "", "")
-        return was.decode() or None
+        previous = self._run_on_queue(
+            QUEUE_PREFIX + queue, SETTLE, "cancel", self._history_size, job_id, "", "", "", ""
+        )
+        return previous.decode() or None
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
         """Return the installation's queues, sorted by name. Unreadable queues are logged and skipped.
@@ -388,11 +349,11 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue can be read.
         """
-        streams = sorted({*self._known(), *(QUEUE_PREFIX + name for name in also)})
+        streams = sorted({*self._registry.streams(), *(QUEUE_PREFIX + name for name in also)})
         return [
             parse_queue_state(queue_of(stream), state)
             for stream, state in self._run_on_each(
-                streams, _INSPECT, ("state", "ended" if ended else ""), logging.WARNING
+                streams, INSPECT, ("state", "ended" if ended else ""), logging.WARNING
             )
         ]
 
@@ -430,27 +391,3 @@ class ListTransport(RelayedTransport):
         if failed and not found:
             raise failed[0]
         return found
-
-    @property
-    def _queues_key(self) -> str:
-        return f"{self._prefix}queues"
-
-    def _register(self, streams: Sequence[str]) -> None:
-        """Register the queues. A rejected write is ignored, because registration is repeated periodically."""
-        if streams:
-            self._servers.run([(self._queues_key, (b"SADD", self._queues_key, *streams))])
-            self._register_due |= dict.fromkeys(streams, time.monotonic() + _REGISTER_SECONDS)
-
-    def _known(self) -> list[str]:
-        names = answer(self._servers, self._queues_key, (b"SMEMBERS", self._queues_key))
-        return sorted(filter(is_queue, map(decode_text, names)))  # other applications may use the same key
-
-    def _log_lost(self, stream: str, lost: Sequence[bytes]) -> None:
-        if lost:
-            _log.error(
-                "%d jobs of %s lost their data (DEL or eviction); the relay republishes those in the outbox; first: %s",
-                len(lost),
-                stream,
-                lost[0].decode(errors="replace"),
-                extra={"action": "jobs_lost", "stream": stream, "lost": len(lost)},
-            )

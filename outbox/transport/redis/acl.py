@@ -55,12 +55,12 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
         rules = [f"~{key}" for key in keys]
         if kind != "monitor":
             rules += [f"&{channel}" for channel in channels]
-        rules += [f"+{command}" for command in _each(allowed)]
+        rules += [f"+{command}" for command in _unique_commands(allowed)]
         commands.append(
             f"ACL SETUSER {name}_{kind} on clearselectors resetkeys resetchannels nocommands {' '.join(rules)}"
         )
     return commands
 
 
-def _each(lists: Iterable[str]) -> list[str]:
-    return list(dict.fromkeys(command for some in lists for command in some.split()))
+def _unique_commands(lists: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(command for names in lists for command in names.split()))

@@ -27,13 +27,13 @@ from redis.crc import key_slot
 
 from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
 from outbox.settings.redis_url import Host
-from outbox.transport.redis.servers import Call, Command, Reading, Server
+from outbox.transport.redis.servers import Call, Command, ReadBuilder, Server
 
 #: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
-_READERS = 256
-_NODES = 64
+_MAX_READERS = 256
+_MAX_NODE_THREADS = 64
 #: Maximum attempts for a redirected call. Nodes can learn of a slot migration at different times.
-_HOPS = 5
+_MAX_ATTEMPTS = 5
 #: Cooldown after a node times out, so that it does not keep delaying streams on other nodes.
 _COOLDOWN_SECONDS = 5.0
 #: Allowance for a late blocking timeout: the server checks ten times per second (setting ``hz``).
@@ -61,14 +61,14 @@ class Cluster:
 
     def _reset(self) -> None:
         """Reset the state. A forked child inherits no threads and must not use its parent's connections."""
-        self._known: dict[Host, Server] = {}
+        self._servers: dict[Host, Server] = {}
         self._owners: dict[int, Host] = {}
         self._current = threading.Event()  # set while the slot map is presumed current
         self._lock = threading.Lock()
-        self._node_pool = ThreadPoolExecutor(_NODES, thread_name_prefix="outbox-node")
-        self._readers = ThreadPoolExecutor(_READERS, thread_name_prefix="outbox-read")
+        self._node_pool = ThreadPoolExecutor(_MAX_NODE_THREADS, thread_name_prefix="outbox-node")
+        self._readers = ThreadPoolExecutor(_MAX_READERS, thread_name_prefix="outbox-read")
         self._reads: dict[tuple[tuple[str, str], str], Future[Any]] = {}
-        self._reads_end = 0.0
+        self._reads_deadline = 0.0
         self._failures: list[TransportError] = []  # one at most
 
     # --- calls ---
@@ -77,7 +77,7 @@ class Cluster:
         replies: list[Any] = [None] * len(calls)
         trailing: list[Any] = []
         remaining, asking = list(range(len(calls))), dict[int, Host]()
-        for _ in range(_HOPS):
+        for _ in range(_MAX_ATTEMPTS):
             self._refresh_slots()
             by_node: dict[tuple[Host | None, bool], list[int]] = {}
             for number in remaining:
@@ -118,10 +118,10 @@ class Cluster:
             self._node_pool.submit(self._run_on_node, host, [calls[number] for number in numbers], asking, then)
             for host, asking, numbers in others
         ]
-        own = (host, numbers, self._run_on_node(host, [calls[number] for number in numbers], asking, then))
+        inline = (host, numbers, self._run_on_node(host, [calls[number] for number in numbers], asking, then))
         return [
             *((host, numbers, future.result()) for (host, _, numbers), future in zip(others, futures, strict=True)),
-            own,
+            inline,
         ]
 
     def _run_on_node(
@@ -140,10 +140,10 @@ class Cluster:
         return [*replies[1 : len(sent) : 2], *replies[len(sent) :]] if asking else replies
 
     def _server(self, host: Host) -> Server:
-        if (known := self._known.get(host)) is not None:
+        if (known := self._servers.get(host)) is not None:
             return known
         pool = redis.ConnectionPool(host=host[0], port=host[1], **self._options)
-        return self._known.setdefault(host, _Node(redis.Redis.from_pool(pool)))
+        return self._servers.setdefault(host, _Node(redis.Redis.from_pool(pool)))
 
     # --- slot map ---
 
@@ -165,8 +165,8 @@ class Cluster:
                 if error is None and b"cluster_state:ok" in state:
                     self._owners = _owners(slots, host)
                     self._current.set()
-                    for removed in self._known.keys() - {*self._owners.values(), *self._seeds}:
-                        del self._known[removed]  # its connections close once unreferenced
+                    for removed in self._servers.keys() - {*self._owners.values(), *self._seeds}:
+                        del self._servers[removed]  # its connections close once unreferenced
                     return
                 last = error or f"{_name(host)} reports that the cluster is down"
             code = last.code if isinstance(last, TransportError) else "CLUSTERDOWN"
@@ -178,20 +178,22 @@ class Cluster:
 
     # --- blocking reads ---
 
-    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+    def read(
+        self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
+    ) -> list[Any]:
         if self._failures:
             raise self._failures.pop()
-        end = time.monotonic() + block_seconds + _LATE_SECONDS
-        self._reads_end = max(self._reads_end, end)
-        begun = [self._start_read(reader, key, command([key])) for key in keys if (reader, key) not in self._reads]
+        deadline = time.monotonic() + block_seconds + _LATE_SECONDS
+        self._reads_deadline = max(self._reads_deadline, deadline)
+        started = [self._start_read(reader, key, command([key])) for key in keys if (reader, key) not in self._reads]
         if not block_seconds:
-            wait(begun)
+            wait(started)
         while True:
             replies = self._collect(reader)
-            own = [future for (owner, _), future in self._reads.items() if owner == reader]
-            if replies or self._failures or not own or time.monotonic() >= end:
+            in_flight = [future for (owner, _), future in self._reads.items() if owner == reader]
+            if replies or self._failures or not in_flight or time.monotonic() >= deadline:
                 break
-            wait(own, max(0.0, end - time.monotonic()), FIRST_COMPLETED)
+            wait(in_flight, max(0.0, deadline - time.monotonic()), FIRST_COMPLETED)
         if self._failures and not replies:
             raise self._failures.pop()
         return replies
@@ -216,14 +218,14 @@ class Cluster:
         return replies
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
-        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_end - time.monotonic())))
+        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_deadline - time.monotonic())))
         return {reader: self._collect(reader) for reader in {reader for reader, _ in self._reads}}
 
     def close(self) -> None:
         self._closed = True
         for executor in (self._node_pool, self._readers):
             executor.shutdown(wait=False, cancel_futures=True)
-        for server in self._known.values():
+        for server in self._servers.values():
             server.close()
 
 

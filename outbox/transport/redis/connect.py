@@ -23,19 +23,19 @@ def connect(url: str, *, timeout_seconds: float, block_seconds: float = 0.0) -> 
         ValueError: The URL is malformed.
     """
     address = RedisAddress.parse(url)
-    ours: dict[str, Any] = {"socket_timeout": timeout_seconds + block_seconds, "retry": Retry(NoBackoff(), 0)}
+    defaults: dict[str, Any] = {"socket_timeout": timeout_seconds + block_seconds, "retry": Retry(NoBackoff(), 0)}
     if "path" not in address.options:
-        ours |= {"socket_connect_timeout": timeout_seconds, "socket_keepalive": True}
-    options = ours | address.options
+        defaults |= {"socket_connect_timeout": timeout_seconds, "socket_keepalive": True}
+    options = defaults | address.options
     if address.kind == "cluster":
         return Cluster(address.hosts, options)
     if address.kind == "server":
         return Server(redis.Redis.from_pool(redis.ConnectionPool(**options)))
-    to_sentinels: dict[str, Any] = ours | {"socket_timeout": timeout_seconds} | (address.sentinel_options or {})
-    for some in (options, to_sentinels):  # Sentinel selects its own connection class through `ssl`
-        some["ssl"] = some.pop("connection_class", None) is not None
-    sentinel = Sentinel(address.hosts, sentinel_kwargs=to_sentinels, **options)  # type: ignore[no-untyped-call]
-    sentinel.sentinels = [_Sentinel(host=host, port=port, **to_sentinels) for host, port in address.hosts]
+    sentinel_options: dict[str, Any] = defaults | {"socket_timeout": timeout_seconds} | (address.sentinel_options or {})
+    for client_options in (options, sentinel_options):  # Sentinel selects its own connection class through `ssl`
+        client_options["ssl"] = client_options.pop("connection_class", None) is not None
+    sentinel = Sentinel(address.hosts, sentinel_kwargs=sentinel_options, **options)  # type: ignore[no-untyped-call]
+    sentinel.sentinels = [_Sentinel(host=host, port=port, **sentinel_options) for host, port in address.hosts]
     primary: redis.Redis = sentinel.master_for(address.service)  # type: ignore[no-untyped-call]
     return Server(primary)
 

@@ -91,17 +91,17 @@ class RelayedTransport:
         return PreparedRuns(runs, packed(runs))
 
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
-        packs = [packed(part.runs) for part in parts]
-        largest = max(map(len, packs), default=0)
+        payloads = [packed(part.runs) for part in parts]
+        largest = max(map(len, payloads), default=0)
         if largest > self._bulk_limit:
             self._bulk_limit = self._query_bulk_limit()
         limit = self._bulk_limit
         if largest > limit:
-            fit = [len(pack) <= limit for pack in packs]
-            answers = iter(self.publish(list(compress(parts, fit))))
+            fit = [len(payload) <= limit for payload in payloads]
+            results = iter(self.publish(list(compress(parts, fit))))
             return [
-                next(answers) if fits else _too_large(part, len(pack), limit)
-                for part, pack, fits in zip(parts, packs, fit, strict=True)
+                next(results) if fits else _too_large(part, len(payload), limit)
+                for part, payload, fits in zip(parts, payloads, fit, strict=True)
             ]
         waits = wait_commands(self._wait)
         self._bulk_limit = _MIN_BULK_BYTES  # if the call raises, the server or its limit may have changed
@@ -110,23 +110,31 @@ class RelayedTransport:
             [
                 (
                     part.stream,
-                    (part.expected or "", part.marker, part.lanes, pack, part.keep_seconds, _mode(part), part.outbox),
+                    (
+                        part.expected or "",
+                        part.marker,
+                        part.lanes,
+                        payload,
+                        part.keep_seconds,
+                        _mode(part),
+                        part.outbox,
+                    ),
                 )
-                for part, pack in zip(parts, packs, strict=True)
+                for part, payload in zip(parts, payloads, strict=True)
             ],
             waits,
         )
         found = [_marker(reply) for reply in replies[: len(parts)]]
-        if largest > _MIN_BULK_BYTES and any(isinstance(answer, TransportError) for answer in found):
+        if largest > _MIN_BULK_BYTES and any(isinstance(result, TransportError) for result in found):
             limit = self._query_bulk_limit()  # it may have been lowered just now
             found = [
-                _too_large(part, len(pack), limit)
-                if isinstance(answer, TransportError) and len(pack) > limit
-                else answer
-                for part, pack, answer in zip(parts, packs, found, strict=True)
+                _too_large(part, len(payload), limit)
+                if isinstance(result, TransportError) and len(payload) > limit
+                else result
+                for part, payload, result in zip(parts, payloads, found, strict=True)
             ]
         self._bulk_limit = limit
-        if any(answer == part.marker for part, answer in zip(parts, found, strict=True)):
+        if any(result == part.marker for part, result in zip(parts, found, strict=True)):
             self._check_durability(waits, replies[len(parts) :])
         return found
 
@@ -265,13 +273,15 @@ class RelayedTransport:
             for stream, args in calls
         ]
         replies = self._pipeline(commands, then)
-        unknown = [n for n in range(len(calls)) if getattr(replies[n], "code", None) == "NOSCRIPT"]
-        if not unknown:
+        uncached = [n for n in range(len(calls)) if getattr(replies[n], "code", None) == "NOSCRIPT"]
+        if not uncached:
             return replies
-        again = self._pipeline([(commands[n][0], (b"EVAL", script.text, *commands[n][1][2:])) for n in unknown], then)
-        for n, reply in zip(unknown, again, strict=False):
+        retried = self._pipeline(
+            [(commands[n][0], (b"EVAL", script.text, *commands[n][1][2:])) for n in uncached], then
+        )
+        for n, reply in zip(uncached, retried, strict=False):
             replies[n] = reply
-        return [*replies, *again[len(unknown) :]]
+        return [*replies, *retried[len(uncached) :]]
 
     def _key(self, stream: str) -> str:
         return f"{self._prefix}{{{stream}}}"

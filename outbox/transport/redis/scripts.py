@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
+from typing import Any
 
 import msgspec
 
@@ -26,6 +27,10 @@ class Script:
             (files("outbox.transport") / f"{name}.lua").read_text() for name in names
         )
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
+
+
+#: Runs a script once per (stream, arguments) pair, returning errors as replies.
+ScriptRunner = Callable[[Script, Sequence[tuple[str, tuple[Any, ...]]]], list[Any]]
 
 
 class PreparedRuns(list[Run]):

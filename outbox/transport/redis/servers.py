@@ -24,9 +24,9 @@ from outbox.text.redaction import redact
 Command = tuple[Any, ...]
 Call = tuple[str, Command]
 #: SUBSCRIBE timeout. On a dead connection, a read can exceed its blocking time by this much.
-_SUBSCRIBED_SECONDS = 1.0
+_SUBSCRIBE_SECONDS = 1.0
 #: Builds the read command for one key, or for several keys on the same server.
-Reading = Callable[[Sequence[str]], Command]
+ReadBuilder = Callable[[Sequence[str]], Command]
 
 
 class Servers(Protocol):
@@ -42,7 +42,9 @@ class Servers(Protocol):
             TransportUnavailable: No server is available.
         """
 
-    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+    def read(
+        self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
+    ) -> list[Any]:
         """Run a blocking read on all keys, and return the replies of the streams that have entries.
 
         Raises:
@@ -77,7 +79,9 @@ class Server:
             raise TransportUnavailable(str(found), found.code) from error
         return [translated(reply) if isinstance(reply, RedisError) else reply for reply in replies]
 
-    def read(self, reader: tuple[str, str], keys: Sequence[str], command: Reading, block_seconds: float) -> list[Any]:
+    def read(
+        self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
+    ) -> list[Any]:
         return [answer(self, "", command(keys))]
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
@@ -114,12 +118,12 @@ class Listener:
             if self._pubsub is None:
                 self._pubsub = random.choice(list(self._servers.nodes().values())).channels()
             self._pubsub.subscribe(*channels)
-            left, end = len(channels), time.monotonic() + _SUBSCRIBED_SECONDS
-            while left:
-                message = self._pubsub.get_message(timeout=max(0.0, end - time.monotonic()))
-                if message is None and time.monotonic() >= end:
+            unconfirmed, deadline = len(channels), time.monotonic() + _SUBSCRIBE_SECONDS
+            while unconfirmed:
+                message = self._pubsub.get_message(timeout=max(0.0, deadline - time.monotonic()))
+                if message is None and time.monotonic() >= deadline:
                     raise RedisTimeoutError("SUBSCRIBE timed out")
-                left -= message is not None and message["type"] == "subscribe"
+                unconfirmed -= message is not None and message["type"] == "subscribe"
         self._channels = frozenset(channels)
         return True
 
@@ -196,22 +200,22 @@ def translated(error: RedisError) -> TransportError:
     """
     text = redact(str(error))
     if isinstance(error, RedisConnectionError | RedisTimeoutError):
-        return _caused(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)
+        return _with_cause(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)
     code = getattr(error, "status_code", None) or _CODES.get(type(error).__name__) or text.partition(" ")[0]
     if not code.isupper():  # old versions of the client drop ERR from the text
         code = "ERR"
     if code in ("NOGROUP", "UNBLOCKED"):
-        return _caused(GroupLost(f"Redis: {text}", code), error)
+        return _with_cause(GroupLost(f"Redis: {text}", code), error)
     if code in ("MOVED", "ASK"):
-        what = "this server is a cluster node; set REDIS_URL to redis+cluster://host:port"
-        return _caused(StreamUnusable(f"Redis: {what}", code), error)
+        message = "this server is a cluster node; set REDIS_URL to redis+cluster://host:port"
+        return _with_cause(StreamUnusable(f"Redis: {message}", code), error)
     if code in _STREAM_CODES and isinstance(error, ResponseError):
-        return _caused(StreamUnusable(f"Redis: {text}", code), error)
+        return _with_cause(StreamUnusable(f"Redis: {text}", code), error)
     if code in _OTHER_CODES:
-        return _caused(TransportError(f"Redis: {text}", code), error)
-    return _caused(TransportUnavailable(f"Redis: {text}", code), error)
+        return _with_cause(TransportError(f"Redis: {text}", code), error)
+    return _with_cause(TransportUnavailable(f"Redis: {text}", code), error)
 
 
-def _caused(error: TransportError, cause: BaseException) -> TransportError:
+def _with_cause(error: TransportError, cause: BaseException) -> TransportError:
     error.__cause__ = cause
     return error

@@ -1,4 +1,10 @@
-"""Redis streams: `transport` sends commands, `replies` parses results, and `probes` lists permission tests."""
+"""Redis streams.
+
+* `transport`: inspection, reading, claiming and acknowledgement.
+* `lookup`: read-only searches for entries.
+* `diagnostics` and `probes`: server and permission checks.
+* `replies`: reply parsing.
+"""
 
 from outbox.transport.stream.transport import StreamTransport
 

@@ -10,8 +10,8 @@
 -- Returns {entry ID ('' if not found), next cursor ('' if finished)}. Batches are in ascending order, so the search
 -- stops at the end of a later batch. Pages are small because payloads may be large.
 
-local start, left = ARGV[2], tonumber(ARGV[4])
-while left > 0 do
+local start, remaining = ARGV[2], tonumber(ARGV[4])
+while remaining > 0 do
   local entries = redis.call('XRANGE', KEYS[1], start, '+', 'COUNT', 10)
   for _, entry in ipairs(entries) do
     local fields = entry[2]
@@ -22,6 +22,6 @@ while left > 0 do
     if number and tonumber(number) > tonumber(ARGV[3]) then return {'', ''} end
   end
   if #entries < 10 then return {'', ''} end
-  start, left = '(' .. entries[#entries][1], left - #entries
+  start, remaining = '(' .. entries[#entries][1], remaining - #entries
 end
 return {'', start}

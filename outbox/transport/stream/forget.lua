@@ -8,12 +8,12 @@
 --
 -- Returns the names removed.
 
-local removed, at_once = {}, {}
-for i = 3, #ARGV do at_once[ARGV[i]] = true end
+local removed, forced = {}, {}
+for i = 3, #ARGV do forced[ARGV[i]] = true end
 for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])) do
   local consumer = {}
   for i = 1, #info, 2 do consumer[info[i]] = info[i + 1] end
-  if consumer['pending'] == 0 and (at_once[consumer['name']] or consumer['idle'] >= tonumber(ARGV[2])) then
+  if consumer['pending'] == 0 and (forced[consumer['name']] or consumer['idle'] >= tonumber(ARGV[2])) then
     redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], consumer['name'])
     removed[#removed + 1] = consumer['name']
   end

@@ -12,22 +12,22 @@
 --
 -- Returns the IDs that the consumer owns. A deleted entry is returned once more: XCLAIM drops it from the pending list.
 
-local ours, ids = {}, {}
+local owned, ids = {}, {}
 for i = 5, #ARGV, 2 do
   local id, count = ARGV[i], ARGV[i + 1]
   if #redis.call('XPENDING', KEYS[1], ARGV[1], id, id, 1, ARGV[3]) > 0 then
-    ours[#ours + 1] = id
+    owned[#owned + 1] = id
     ids[count] = ids[count] or {}
     table.insert(ids[count], id)
   end
 end
-for count, those in pairs(ids) do
+for count, same_count in pairs(ids) do
   local options = {'IDLE', ARGV[4], 'JUSTID'}  -- JUSTID leaves the count alone, and RETRYCOUNT sets it
   if count ~= '' then options = {'IDLE', ARGV[4], 'RETRYCOUNT', count, 'JUSTID'} end
-  for first = 1, #those, 1000 do  -- stay below Lua's unpack limit, with room for the options
-    local command = {unpack(those, first, math.min(first + 999, #those))}
+  for first = 1, #same_count, 1000 do  -- stay below Lua's unpack limit, with room for the options
+    local command = {unpack(same_count, first, math.min(first + 999, #same_count))}
     for _, option in ipairs(options) do command[#command + 1] = option end
     redis.call('XCLAIM', KEYS[1], ARGV[1], ARGV[2], 0, unpack(command))
   end
 end
-return ours
+return owned

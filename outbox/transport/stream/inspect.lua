@@ -16,21 +16,21 @@
 -- Read-only if ARGV[1] and ARGV[2] are ''. XTRIM and HDEL work when memory is full. If HINCRBY is rejected, `absent` is
 -- deleted and one entry is reported missing until the marker's next restart: duplicates are preferable to loss.
 
-local marker, there, since, absent = look()
-if not there then return {0, 0, 0, '', {}} end
+local marker, stream_info, since, absent = read_marker()
+if not stream_info then return {0, 0, 0, '', {}} end
 
-local looked = {}  -- cache: groups are often at the same position
+local cache = {}  -- cache: groups are often at the same position
 
 local function batch_from(start)  -- label of the first batch at or after `start`, and its remaining entries
-  if looked[start] then return unpack(looked[start]) end
+  if cache[start] then return unpack(cache[start]) end
   local function found(batch, count)
-    looked[start] = {batch, count}
+    cache[start] = {batch, count}
     return batch, count
   end
   -- XRANGE reads whole entries and blocks the server, so pages grow only while entries are small.
-  local from, count, few = start, 0, 1
+  local from, count, page_size = start, 0, 1
   while from ~= '(18446744073709551615-18446744073709551615' do  -- Redis rejects a range after the maximum ID
-    local entries, bytes = call('XRANGE', KEYS[1], from, '+', 'COUNT', few), 0
+    local entries, bytes = call('XRANGE', KEYS[1], from, '+', 'COUNT', page_size), 0
     if count == 0 and #entries > 0 and (not since or earlier(entries[1][1], since)) then return found('?', 0) end
     for i = 1, #entries do
       local fields = entries[i][2]
@@ -39,14 +39,14 @@ local function batch_from(start)  -- label of the first batch at or after `start
       if label then return found(label, count) end
       for field = 1, #fields do bytes = bytes + #fields[field] end
     end
-    if #entries < few then break end
+    if #entries < page_size then break end
     from = '(' .. entries[#entries][1]
-    few = bytes < 65536 and math.min(few * 2, 16) or 1
+    page_size = bytes < 65536 and math.min(page_size * 2, 16) or 1
   end
   return found('', count)
 end
 
-local function after(id)  -- the next ID, or the same ID if it exceeds Lua's precision, which retains the entry
+local function next_id(id)  -- the next ID, or the same ID if it exceeds Lua's precision, which retains the entry
   local time, number = string.match(id, '^(%d+)-(%d+)$')
   return #number > 15 and id or time .. '-' .. string.format('%d', number + 1)
 end
@@ -57,14 +57,14 @@ if ARGV[1] ~= '' then
   local time = now[1] * 1000 + math.floor(now[2] / 1000)
   limit = string.format('%d-0', math.max(time - ARGV[1], 0))
   -- Future IDs (after a clock was set back) give no age, and their entries would outlive the ledger rows.
-  local future = earlier(string.format('%d-0', time + 60000), there['last-generated-id'])
+  local future = earlier(string.format('%d-0', time + 60000), stream_info['last-generated-id'])
   if ARGV[1] == '0' or future then limit = '18446744073709551615-0' end
 end
 for _, info in ipairs(call('XINFO', 'GROUPS', KEYS[1])) do
-  local group = named(info)
+  local group = to_table(info)
   local delivered, oldest = group['last-delivered-id'], ''
-  local undelivered, in_it = batch_from('(' .. delivered)
-  local needed, keep = undelivered, after(delivered)
+  local undelivered, undelivered_count = batch_from('(' .. delivered)
+  local needed, keep = undelivered, next_id(delivered)
   if group['pending'] > 0 then
     oldest = call('XPENDING', KEYS[1], group['name'])[2]
     -- `keep` is earlier than `oldest` only if XGROUP SETID moved the group back.
@@ -74,10 +74,10 @@ for _, info in ipairs(call('XINFO', 'GROUPS', KEYS[1])) do
   names[group['name']] = true
   local idle = -1
   for _, consumer in ipairs(call('XINFO', 'CONSUMERS', KEYS[1], group['name'])) do
-    local since = named(consumer)['idle']
+    local since = to_table(consumer)['idle']
     if idle < 0 or since < idle then idle = since end
   end
-  groups[#groups + 1] = {group['name'], group['pending'], oldest, needed, undelivered, in_it, idle}
+  groups[#groups + 1] = {group['name'], group['pending'], oldest, needed, undelivered, undelivered_count, idle}
 end
 local declared, complete = {}, true  -- complete: the existing groups are exactly the declared ones
 for i = 3, #ARGV do
@@ -95,7 +95,7 @@ if limit and #groups > 0 then
     absent = nil
   end
 end
-local stream = named(call('XINFO', 'STREAM', KEYS[1]))
+local stream = to_table(call('XINFO', 'STREAM', KEYS[1]))
 local missing = since and 1 or 0
 if absent then missing = stream['entries-added'] - stream['length'] - absent - trimmed end
 -- Repeated external trimming keeps removing old entries. The entries since the restart are intact if the first one

@@ -8,20 +8,20 @@
 --            lanes     the topic's lane count
 --            keep      outbox retention in seconds, which consumers compare with their ledger retention
 --            stays     retention in seconds of entries that every group has acknowledged
---            oldest    Unix time; no event recorded earlier can be redelivered (see leave in base.py)
+--            oldest    Unix time; no event recorded earlier can be redelivered (see leave in protocol.py)
 --            since     ID of the first entry after the marker's last restart; batch numbers ascend from there
 --            absent    entries-added minus length at that restart, plus entries trimmed by inspect.lua since
 --            replayed  time:count of appends since that restart (time of the first, in Unix microseconds);
 --                      lets a replay detect that its entries were lost
---            outbox    the owning outbox; others must not publish (see Part.outbox in base.py)
+--            outbox    the owning outbox; others must not publish (see Part.outbox in types.py)
 --            waited    dummy field written before a durability wait (see confirm in relayed.py)
 --
 -- Data loss leaves the marker missing, older (restore, failover), or attached to a missing or recreated stream (see
--- `anew`). The last case counts as no marker, as does a malformed one.
+-- `was_recreated`). The last case counts as no marker, as does a malformed one.
 
 local call = redis.call
 
-local function named(list)  -- a flat list of names and values as a table
+local function to_table(list)  -- a flat list of names and values as a table
   local found = {}
   for i = 1, #list, 2 do found[list[i]] = list[i + 1] end
   return found
@@ -34,21 +34,27 @@ local function earlier(a, b)  -- whether stream id a is before b; both parts are
   return less(a1, b1) or (a1 == b1 and less(a2, b2))
 end
 
-local function anew(stream, last, added)  -- whether the stream was recreated since `last` and `added` were saved
-  local more, newest, first = stream['entries-added'] - added, stream['last-generated-id'], stream['recorded-first-entry-id']
-  if more <= 0 or earlier(newest, last) then return more < 0 or newest ~= last end
+-- Return whether the stream was recreated since `last` and `added` were saved.
+local function was_recreated(stream, last, added)
+  local extra = stream['entries-added'] - added
+  local newest, first = stream['last-generated-id'], stream['recorded-first-entry-id']
+  if extra <= 0 or earlier(newest, last) then return extra < 0 or newest ~= last end
   -- An external client added entries. Check whether the stream was deleted first.
   if stream['length'] == 0 then return false end
-  if earlier(last, first) then return stream['length'] > more end
+  if earlier(last, first) then return stream['length'] > extra end
   return earlier(stream['max-deleted-entry-id'], last) and #call('XRANGE', KEYS[1], last, last) == 0
 end
 
-local function look()  -- the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known)
-  local stream = call('EXISTS', KEYS[1]) == 1 and named(call('XINFO', 'STREAM', KEYS[1])) or nil
+-- Return the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known).
+local function read_marker()
+  local stream = call('EXISTS', KEYS[1]) == 1 and to_table(call('XINFO', 'STREAM', KEYS[1])) or nil
   local found = call('HMGET', KEYS[2], 'batch', 'last', 'added', 'since', 'absent')
-  local function is(i, pattern) return string.match(found[i] or '', pattern) end
-  local batch, last, added = is(1, '^%d+:%d+:[%w-]+$'), is(2, '^%d+%-%d+$'), tonumber(is(3, '^%d+$'))
-  if not (stream and batch and last and added) or anew(stream, last, added) then return '', stream, nil, nil end
-  return batch, stream, is(4, '^%d+%-%d+$'), tonumber(is(5, '^%d+$'))
+  local function field_matching(i, pattern) return string.match(found[i] or '', pattern) end
+  local batch, last = field_matching(1, '^%d+:%d+:[%w-]+$'), field_matching(2, '^%d+%-%d+$')
+  local added = tonumber(field_matching(3, '^%d+$'))
+  if not (stream and batch and last and added) or was_recreated(stream, last, added) then
+    return '', stream, nil, nil
+  end
+  return batch, stream, field_matching(4, '^%d+%-%d+$'), tonumber(field_matching(5, '^%d+$'))
 end
 

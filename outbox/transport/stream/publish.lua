@@ -18,7 +18,7 @@
 -- All checks precede the first write, and errors such as OOM or READONLY occur at that write, so a batch is added
 -- atomically. A crash can at worst leave entries without a marker, which are then republished.
 
-local current, stream = look()
+local current, stream = read_marker()
 if ARGV[2] == '' or current ~= ARGV[1] or (current == ARGV[2] and ARGV[6] == '') then return current end
 
 if stream and stream['last-generated-id'] == '18446744073709551615-18446744073709551615' then
@@ -30,12 +30,12 @@ local last, added, length = nil, 0, 0
 if stream then last, added, length = stream['last-generated-id'], stream['entries-added'], stream['length'] end
 local replayed
 if ARGV[6] == 'append' then
-  local began, steps = string.match(call('HMGET', KEYS[2], 'replayed')[1] or '', '^(%d+):(%d+)$')
-  if not began then
+  local started, appends = string.match(call('HMGET', KEYS[2], 'replayed')[1] or '', '^(%d+):(%d+)$')
+  if not started then
     local now = call('TIME')
-    began, steps = string.format('%d%06d', now[1], now[2]), 0
+    started, appends = string.format('%d%06d', now[1], now[2]), 0
   end
-  replayed = began .. ':' .. string.format('%d', steps + 1)
+  replayed = started .. ':' .. string.format('%d', appends + 1)
 end
 local entries, first = 0, nil
 for _, run in ipairs(cmsgpack.unpack(ARGV[4])) do

@@ -32,7 +32,7 @@ def _group_state(
     oldest: bytes,
     needed: bytes,
     undelivered: bytes,
-    in_it: int,
+    undelivered_count: int,
     idle_ms: int,
 ) -> GroupState:
     def before(batch: bytes) -> int | None:
@@ -44,7 +44,14 @@ def _group_state(
     idle = idle_ms / 1000 if idle_ms >= 0 else None
     basis = needed.decode() if needed else marker.label if marker else ""
     return GroupState(
-        decode_name(name), pending, oldest.decode() or None, before(needed), before(undelivered), in_it, idle, basis
+        decode_name(name),
+        pending,
+        oldest.decode() or None,
+        before(needed),
+        before(undelivered),
+        undelivered_count,
+        idle,
+        basis,
     )
 
 

@@ -1,4 +1,4 @@
-"""The transport on Redis and Valkey streams. All stream commands are in this module and its scripts.
+"""The transport on Redis and Valkey streams. All stream commands are in this package.
 
 Invariants:
 
@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,19 +22,18 @@ from typing import Any, Literal
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
-from outbox.transport.redis.replies import parse_info, parse_pairs, query_optional, raise_unless_recoverable
+from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
+from outbox.transport.stream import lookup
+from outbox.transport.stream.diagnostics import denied_probes, server_facts
 from outbox.transport.stream.probes import (
     CLUSTER_PROBES,
     KEY_ACCESS_COMMANDS,
-    METADATA_KEY,
-    PROBES,
-    STREAM_KEY,
     command_name,
     probes_for,
 )
-from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries, parse_stream_state
+from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
 from outbox.transport.types import (
     Claim,
     Delivery,
@@ -43,23 +41,13 @@ from outbox.transport.types import (
     ServerFacts,
     Settled,
     StreamState,
-    batch_number,
 )
 
-_INSPECT, _FORGET, _HOLD = (
-    Script.of("stream/marker", "stream/inspect"),
-    Script.of("stream/forget"),
-    Script.of("stream/hold"),
-)
-_FIND = Script.of("stream/find")
+_INSPECT = Script.of("stream/marker", "stream/inspect")
+_FORGET = Script.of("stream/forget")
+_HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
-#: Page size for scans that ignore payloads.
-_PAGE = 100
-#: Entries scanned per find.lua call, which blocks Redis for 1 to 2 ms.
-_FIND_PAGE = 1000
-#: Maximum lag of the Redis clock behind PostgreSQL's for `find` to succeed on its first pass.
-_AHEAD_MS = 2000
 
 
 class StreamTransport(RelayedTransport):
@@ -95,21 +83,7 @@ class StreamTransport(RelayedTransport):
         }
 
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
-        ids: list[uuid.UUID] = []
-        end = "+"
-        while len(ids) < limit:
-            count = min(_PAGE, limit - len(ids))
-            page = self._command(stream, b"XREVRANGE", self._key(stream), end, "-", b"COUNT", count)
-            for entry in parse_deliveries(stream, page):
-                number = batch_number(entry.fields.get(b"batch", b"").decode(errors="replace"))
-                if number is not None and number <= batch:
-                    return ids
-                with suppress(KeyError, ValueError):  # written externally
-                    ids.append(uuid.UUID(entry.fields[b"id"].decode()))
-                end = f"({entry.receipt}"
-            if not page:
-                return ids
-        return ids
+        return lookup.ids_after(self._servers, self._key(stream), stream, batch, limit)
 
     def forget_consumers(self, group: str, stream: str, idle_seconds: float, names: Sequence[str] = ()) -> list[str]:
         (reply,) = self._script(_FORGET, [(stream, (group, round(idle_seconds * 1000), *names))])
@@ -123,7 +97,7 @@ class StreamTransport(RelayedTransport):
             raise reply
         return bool(reply == 1)
 
-    # --- the consumer's side ---
+    # --- consumer operations ---
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
         replies = self._pipeline(
@@ -138,18 +112,8 @@ class StreamTransport(RelayedTransport):
         block = (b"BLOCK", max(1, round(block_seconds * 1000))) if block_seconds > 0 else ()
 
         def command(keys: Sequence[str]) -> Command:
-            return (
-                b"XREADGROUP",
-                b"GROUP",
-                group,
-                consumer,
-                b"COUNT",
-                count,
-                *block,
-                b"STREAMS",
-                *keys,
-                *([">"] * len(keys)),
-            )
+            new_entries = [">"] * len(keys)
+            return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, *block, b"STREAMS", *keys, *new_entries)
 
         keys = [self._key(stream) for stream in streams]
         return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
@@ -169,8 +133,8 @@ class StreamTransport(RelayedTransport):
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         commands = [
-            (stream, (b"XACK", self._key(stream), group, *(delivery.receipt for delivery in some)))
-            for stream, some in groupby(sorted(deliveries, key=attrgetter("stream")), key=attrgetter("stream"))
+            (stream, (b"XACK", self._key(stream), group, *(delivery.receipt for delivery in same_stream)))
+            for stream, same_stream in groupby(sorted(deliveries, key=attrgetter("stream")), key=attrgetter("stream"))
         ]
         raise_unless_recoverable(self._pipeline(commands))
 
@@ -198,10 +162,10 @@ class StreamTransport(RelayedTransport):
         return [receipt for receipt, reply in zip(receipts, replies, strict=True) if reply == []]
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
-        self._hold(group, consumer, [(d, d.count - 1) for d in deliveries], _LONG_IDLE_MS)
+        self._update_pending(group, consumer, [(d, d.count - 1) for d in deliveries], _LONG_IDLE_MS)
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        owned = self._hold(group, consumer, [(d, d.count) for d in deliveries], 0)
+        owned = self._update_pending(group, consumer, [(d, d.count) for d in deliveries], 0)
         return [d for d in deliveries if d.receipt in (owned[d.stream] or ())]
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
@@ -210,11 +174,11 @@ class StreamTransport(RelayedTransport):
         if not counts:
             return []
         # A consumer's entries are usually close together. Fetch one range, then the rest individually.
-        first, last, most = next(iter(counts)), next(reversed(counts)), 3 * len(counts)
-        near = self._command(stream, b"XRANGE", self._key(stream), first, last, b"COUNT", most)
-        entries = {entry[0].decode(): entry for entry in near if entry[0].decode() in counts}
-        far = [receipt for receipt in counts if receipt not in entries] if len(near) == most else []
-        replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in far])
+        first, last, limit = next(iter(counts)), next(reversed(counts)), 3 * len(counts)
+        in_range = self._command(stream, b"XRANGE", self._key(stream), first, last, b"COUNT", limit)
+        entries = {entry[0].decode(): entry for entry in in_range if entry[0].decode() in counts}
+        remaining = [receipt for receipt in counts if receipt not in entries] if len(in_range) == limit else []
+        replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in remaining])
         raise_unless_recoverable(replies)
         for reply in replies:
             if not isinstance(reply, TransportError):
@@ -223,20 +187,20 @@ class StreamTransport(RelayedTransport):
         return [replace(d, count=counts[d.receipt]) for d in found]
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        owned = self._hold(group, consumer, [(d, d.count) for d in deliveries], 0, late)
+        owned = self._update_pending(group, consumer, [(d, d.count) for d in deliveries], 0, late)
         return [d for d in deliveries if d.receipt in (owned[d.stream] or ())]
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        owned = self._hold(group, consumer, [(d, "") for d in deliveries], 0)
+        owned = self._update_pending(group, consumer, [(d, "") for d in deliveries], 0)
         return [d for d in deliveries if (receipts := owned[d.stream]) is None or d.receipt in receipts]
 
-    def _hold(
-        self, group: str, consumer: str, counts: Sequence[tuple[Delivery, int | str]], idle_ms: int, late: str = ""
+    def _update_pending(
+        self, group: str, consumer: str, counts: Sequence[tuple[Delivery, int | str]], idle_ms: int, owner: str = ""
     ) -> dict[str, set[str] | None]:
-        """Update the deliveries that `late` or `consumer` owns. Return receipts per stream, None if unusable."""
+        """Update the deliveries that `owner` or `consumer` owns. Return receipts per stream, None if unusable."""
         calls: dict[str, list[Any]] = {}
         for delivery, count in counts:
-            calls.setdefault(delivery.stream, [group, consumer, late or consumer, idle_ms]).extend(
+            calls.setdefault(delivery.stream, [group, consumer, owner or consumer, idle_ms]).extend(
                 (delivery.receipt, count)
             )
         replies = self._script(_HOLD, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
@@ -260,18 +224,7 @@ class StreamTransport(RelayedTransport):
         Raises:
             StreamUnusable: The stream cannot be used.
         """
-        deadline = time.monotonic() + limit_seconds
-        for start in (f"{max(0, round(since.timestamp() * 1000) - _AHEAD_MS)}", "0"):
-            while start:
-                (reply,) = self._script(_FIND, [(stream, (event_id, start, batch, _FIND_PAGE))])
-                if isinstance(reply, TransportError):
-                    raise reply
-                found, start = (part.decode() for part in reply)
-                if found:
-                    return found, True
-                if time.monotonic() > deadline:
-                    return None, False
-        return None, True
+        return lookup.find_entry(self._script, stream, event_id, batch, since, limit_seconds)
 
     def standings(self, stream: str, receipt: str) -> list[DeliveryState]:
         """Return every group's delivery state for an entry.
@@ -279,26 +232,7 @@ class StreamTransport(RelayedTransport):
         Raises:
             StreamUnusable: The stream cannot be used.
         """
-        groups = self._command(stream, b"XINFO", b"GROUPS", self._key(stream))
-        known = [
-            group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in groups
-        ]
-        replies = self._pipeline(
-            [(stream, (b"XPENDING", self._key(stream), group[b"name"], receipt, receipt, 1)) for group in known]
-        )
-        found = []
-        for group, pending in zip(known, replies, strict=True):
-            name = decode_name(group[b"name"])
-            if isinstance(pending, TransportError):
-                raise pending
-            if pending:
-                _, consumer, idle_ms, count = pending[0]
-                found.append(DeliveryState(name, True, decode_name(consumer), idle_ms / 1000, count))
-            else:
-                found.append(
-                    DeliveryState(name, entry_order(group[b"last-delivered-id"].decode()) >= entry_order(receipt))
-                )
-        return found
+        return lookup.delivery_states(self._servers, self._key(stream), receipt)
 
     # --- diagnostics ---
 
@@ -316,28 +250,7 @@ class StreamTransport(RelayedTransport):
         Raises:
             TransportUnavailable: The server is unavailable.
         """
-        server = self._servers.nodes()[node]
-        hello = parse_pairs(query_optional(server, b"HELLO"))
-        info = parse_info(query_optional(server, b"INFO") or b"")
-        settings: dict[str, str] = {}
-        for name in ("appendfsync", "min-replicas-to-write"):
-            settings |= parse_pairs(query_optional(server, b"CONFIG", b"GET", name))
-        before, clock = time.time(), query_optional(server, b"TIME")
-        ahead = None if clock is None else int(clock[0]) + int(clock[1]) / 1e6 - (before + time.time()) / 2
-        names = sorted({command_name(probe).split()[0] for probes in PROBES.values() for probe in probes})
-        known = query_optional(server, b"COMMAND", b"INFO", *names) or ()
-        valkey = "valkey_version" in info or hello.get("server") == "valkey"
-        version = info.get("valkey_version") or info.get("redis_version") or hello.get("version") or ""
-        return ServerFacts(
-            "Valkey" if valkey else "Redis",
-            str(version),
-            int(hello["proto"]) if "proto" in hello else None,
-            ahead,
-            info,
-            settings,
-            [name for name, reply in zip(names, known, strict=False) if not reply],
-            node,
-        )
+        return server_facts(self._servers.nodes()[node], node)
 
     def refused(self, stream: str, side: Literal["relay", "consumer"]) -> list[str]:
         """Return the commands of `side` that the current user may not run on the stream or its marker.
@@ -348,7 +261,10 @@ class StreamTransport(RelayedTransport):
             TransportUnavailable: The server is unavailable.
         """
         probes = [*(CLUSTER_PROBES if isinstance(self._servers, Cluster) else ()), *probes_for(stream, side)]
-        return [command_name(probe) for _, probe in self._refused([(stream, probe) for probe in probes])]
+        return [
+            command_name(probe)
+            for _, probe in denied_probes(self._servers, self._key, [(stream, probe) for probe in probes])
+        ]
 
     def closed(self, streams: Sequence[str], side: Literal["relay", "consumer"]) -> list[str]:
         """Return the streams whose entries or markers the current user may not read or write, in one round trip.
@@ -362,26 +278,7 @@ class StreamTransport(RelayedTransport):
             for probe in probes_for(stream, side)
             if probe[0] in KEY_ACCESS_COMMANDS
         ]
-        return list(dict.fromkeys(stream for stream, _ in self._refused(probes)))
-
-    def _refused(self, probes: Sequence[tuple[str, Command]]) -> list[tuple[str, Command]]:
-        replies = self._pipeline(
-            [
-                (
-                    stream,
-                    tuple(
-                        {STREAM_KEY: self._key(stream), METADATA_KEY: f"{self._key(stream)}:relay"}.get(part, part)
-                        for part in probe
-                    ),
-                )
-                for stream, probe in probes
-            ]
-        )
-        return [
-            probe
-            for probe, reply in zip(probes, replies, strict=True)
-            if isinstance(reply, TransportError) and reply.code == "NOPERM"
-        ]
+        return list(dict.fromkeys(stream for stream, _ in denied_probes(self._servers, self._key, probes)))
 
     def has_group(self, group: str, stream: str) -> bool:
         """Return whether the stream exists and has the group."""

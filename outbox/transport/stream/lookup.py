@@ -1,0 +1,79 @@
+"""Read-only searches of a stream, for event tracing and recovery."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from contextlib import suppress
+from datetime import datetime
+
+from outbox.errors import TransportError
+from outbox.transport.redis.scripts import Script, ScriptRunner
+from outbox.transport.redis.servers import Servers, answer
+from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries
+from outbox.transport.types import DeliveryState, batch_number
+
+_FIND = Script.of("stream/find")
+#: Page size for scans that ignore payloads.
+_PAGE = 100
+#: Entries scanned per find.lua call, which blocks Redis for 1 to 2 ms.
+_FIND_PAGE = 1000
+#: Maximum lag of the Redis clock behind PostgreSQL's for `find_entry` to succeed on its first pass.
+_CLOCK_SKEW_MS = 2000
+
+
+def ids_after(servers: Servers, key: str, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
+    """Return up to `limit` event IDs of the batches after `batch`, newest first."""
+    ids: list[uuid.UUID] = []
+    end = "+"
+    while len(ids) < limit:
+        count = min(_PAGE, limit - len(ids))
+        page = answer(servers, key, (b"XREVRANGE", key, end, "-", b"COUNT", count))
+        for entry in parse_deliveries(stream, page):
+            number = batch_number(entry.fields.get(b"batch", b"").decode(errors="replace"))
+            if number is not None and number <= batch:
+                return ids
+            with suppress(KeyError, ValueError):  # written externally
+                ids.append(uuid.UUID(entry.fields[b"id"].decode()))
+            end = f"({entry.receipt}"
+        if not page:
+            return ids
+    return ids
+
+
+def find_entry(
+    run_script: ScriptRunner, stream: str, event_id: uuid.UUID, batch: int, since: datetime, limit_seconds: float
+) -> tuple[str | None, bool]:
+    """Return the event's entry ID, if found, and whether the search finished in time."""
+    deadline = time.monotonic() + limit_seconds
+    for start in (f"{max(0, round(since.timestamp() * 1000) - _CLOCK_SKEW_MS)}", "0"):
+        while start:
+            (reply,) = run_script(_FIND, [(stream, (event_id, start, batch, _FIND_PAGE))])
+            if isinstance(reply, TransportError):
+                raise reply
+            found, start = (part.decode() for part in reply)
+            if found:
+                return found, True
+            if time.monotonic() > deadline:
+                return None, False
+    return None, True
+
+
+def delivery_states(servers: Servers, key: str, receipt: str) -> list[DeliveryState]:
+    """Return every group's delivery state for an entry."""
+    reply = answer(servers, key, (b"XINFO", b"GROUPS", key))
+    groups = [group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in reply]
+    if not groups:
+        return []
+    replies = servers.run([(key, (b"XPENDING", key, group[b"name"], receipt, receipt, 1)) for group in groups])
+    found = []
+    for group, pending in zip(groups, replies, strict=True):
+        name = decode_name(group[b"name"])
+        if isinstance(pending, TransportError):
+            raise pending
+        if pending:
+            _, consumer, idle_ms, count = pending[0]
+            found.append(DeliveryState(name, True, decode_name(consumer), idle_ms / 1000, count))
+        else:
+            found.append(DeliveryState(name, entry_order(group[b"last-delivered-id"].decode()) >= entry_order(receipt)))
+    return found
