@@ -1,4 +1,4 @@
-"""A real cluster on this machine: primaries, a replica of each if wanted, and what operators do to them."""
+"""A local Redis or Valkey cluster with optional replicas and slot migration."""
 
 from __future__ import annotations
 
@@ -71,32 +71,34 @@ class Cluster:
         for node in self.nodes[1:]:
             bus = node.settings["cluster-port"]
             self.clients[0].execute_command("CLUSTER", "MEET", "127.0.0.1", node.port, bus)
-        everybody = set(map(self.id, range(len(self.nodes))))
-        eventually(lambda: all(self._knows(n) >= everybody for n in range(len(self.nodes))), 30, "all know all")
+        node_ids = set(map(self.id, range(len(self.nodes))))
+        eventually(
+            lambda: all(self._known_ids(n) >= node_ids for n in range(len(self.nodes))), message="nodes are discovered"
+        )
         for number in range(self.size, len(self.nodes)):
             self.clients[number].execute_command("CLUSTER", "REPLICATE", self.id(number - self.size))
-        eventually(self.well, 30, "the cluster works")
+        eventually(self.well, message="the cluster is healthy")
 
-    # --- what it is ---
+    # --- state ---
 
     @property
     def url(self) -> str:
-        """The address of the whole."""
+        """The cluster URL."""
         return f"redis+cluster://{','.join(f'127.0.0.1:{node.port}' for node in self.nodes[: self.size])}"
 
     def raw(self, **options: Any) -> Any:
-        """redis-py's own client of the whole."""
+        """Return a `RedisCluster` client."""
         return redis.RedisCluster.from_url(self.nodes[0].url.removesuffix("/0"), **options)
 
     def id(self, number: int) -> str:
         return str(self.clients[number].execute_command("CLUSTER", "MYID"))
 
-    def _knows(self, number: int) -> set[str]:
+    def _known_ids(self, number: int) -> set[str]:
         lines = self.clients[number].execute_command("CLUSTER", "NODES").splitlines()
         return {line.split()[0] for line in lines}
 
     def well(self) -> bool:
-        """Whether every node says that the cluster works, and every replica has its primary's data."""
+        """Return whether every node reports a healthy cluster and every replica is synchronized."""
         for client in self.clients:
             if "cluster_state:ok" not in client.execute_command("CLUSTER", "INFO"):
                 return False
@@ -106,7 +108,7 @@ class Cluster:
         return len(self.primaries()) == self.size
 
     def primaries(self) -> list[int]:
-        """Numbers of the nodes that run as primaries."""
+        """Return the indexes of the current primaries."""
         found = []
         for number, client in enumerate(self.clients):
             with contextlib.suppress(redis.RedisError):
@@ -115,18 +117,18 @@ class Cluster:
         return found
 
     def owner(self, key: str) -> int:
-        """The number of the primary that says it has the key's slot."""
+        """Return the index of the primary that owns the key's slot."""
         slot = key_slot(key.encode())
         for number in self.primaries():
             for first, last, (_, port, *_), *_ in self.clients[number].execute_command("CLUSTER", "SLOTS"):
                 if first <= slot <= last and port == self.nodes[number].port:
                     return number
-        raise LookupError(f"nobody has slot {slot}")
+        raise LookupError(f"no node owns slot {slot}")
 
-    # --- what happens to it ---
+    # --- operations ---
 
     def move(self, slot: int, source: int, target: int) -> Iterator[str]:
-        """Move a slot with its keys from one primary to another, step by step: the generator stops between any two."""
+        """Migrate a slot and its keys between primaries, yielding after each step."""
         self.clients[target].execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", self.id(source))
         yield "importing"
         self.clients[source].execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", self.id(target))
@@ -134,20 +136,20 @@ class Cluster:
         while keys := self.clients[source].execute_command("CLUSTER", "GETKEYSINSLOT", slot, 1):
             self.clients[source].execute_command(
                 "MIGRATE", "127.0.0.1", self.nodes[target].port, "", 0, 5000, "KEYS", *keys
-            )  # fmt: skip
+            )
             yield f"moved {keys}"
         for number in (target, source, *(set(self.primaries()) - {source, target})):
             self.clients[number].execute_command("CLUSTER", "SETSLOT", slot, "NODE", self.id(target))
             yield f"node {number} knows"
 
     def replica_of(self, primary: int) -> int:
-        """The node that replicates a primary."""
+        """Return the index of a primary's replica."""
         for number, client in enumerate(self.clients):
             with contextlib.suppress(redis.RedisError):
                 role = client.role()
                 if role[0] == "slave" and role[2] == self.nodes[primary].port:
                     return number
-        raise LookupError(f"nobody replicates node {primary}")
+        raise LookupError(f"no node replicates node {primary}")
 
 
 def _free_ports(count: int) -> Sequence[int]:

@@ -17,15 +17,15 @@ When = Literal["before", "after"]
 
 
 class Proxy:
-    """Listens on a port of its own and forwards to `host`:`port`.
+    """Listens on a free port and forwards to `host`:`port`.
 
     Attributes:
-        deaf: nothing is forwarded in either direction any more; connections stay open.
-        drop_replies: what the server says is thrown away; what the client says is forwarded.
-        delay_seconds: how long each piece of what the server says is held back.
-        delay_requests_seconds: the same of what the client says.
-        cuts: connections that a pattern has cut so far.
-        lies: what the server says, and what the client hears in its place, as long.
+        deaf: Drop traffic in both directions, leaving connections open.
+        drop_replies: Forward requests but drop replies.
+        delay_seconds: Delay per chunk from the server.
+        delay_requests_seconds: Delay per chunk from the client.
+        cuts: Number of connections closed by `cut_at`.
+        lies: Substitutions in replies. Each replacement must have the length of the original.
     """
 
     def __init__(self, port: int, host: str = "127.0.0.1") -> None:
@@ -44,37 +44,36 @@ class Proxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
-        """End every connection now; new ones are taken."""
+        """Close all connections. New connections are still accepted."""
         with self._lock:
             found, self._open = self._open, set()
         for each in found:
-            _end(each)
+            _disconnect(each)
 
     def forget(self) -> int:
-        """Forward nothing more on the connections there are, without a word, and take new ones: half-open, as after a
-        router forgot them. Returns how many."""
+        """Make the existing connections half-open, and return their number. New connections still work."""
         with self._lock:
             found, self._links = self._links, []
         for link in found:
-            link.forgotten = True
+            link.half_open = True
         return len(found)
 
     def redirect(self, port: int) -> None:
-        """Forward to another port of the host from now on, and end every connection: a failover."""
+        """Simulate a failover: close all connections and forward new ones to `port`."""
         self._target = (self._target[0], port)
         self.cut()
 
     def cut_at(self, pattern: bytes, when: Callable[[int], When | None]) -> None:
-        """For each piece from a client that contains `pattern`, ask `when` with its number, from 1 on.
+        """Call `when` with a count, starting at 1, for each client chunk that contains `pattern`.
 
-        ``before``: cut without forwarding it. ``after``: forward it, and cut when the server has answered, without
-        forwarding the answer. None: forward both.
+        ``before`` disconnects without forwarding the request. ``after`` forwards it and disconnects instead of
+        forwarding the reply. None forwards both.
         """
         with self._lock:
             self._pattern, self._seen = (pattern, when), 0
 
     def close(self) -> None:
-        """Stop listening and end every connection."""
+        """Stop listening and close all connections."""
         with suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)
         self._server.close()
@@ -95,58 +94,58 @@ class Proxy:
             try:
                 server = socket.create_connection(self._target)
             except OSError:
-                _end(client)
+                _disconnect(client)
                 continue
             with self._lock:
                 self._open |= {client, server}
             link = _Link(client, server)
             with self._lock:
                 self._links.append(link)
-            threading.Thread(target=self._up, args=(link,), daemon=True).start()
-            threading.Thread(target=self._down, args=(link,), daemon=True).start()
+            threading.Thread(target=self._forward_requests, args=(link,), daemon=True).start()
+            threading.Thread(target=self._forward_replies, args=(link,), daemon=True).start()
 
-    def _up(self, link: _Link) -> None:
+    def _forward_requests(self, link: _Link) -> None:
         with suppress(OSError):
             while data := link.client.recv(65536):
-                if self.deaf or link.forgotten:
+                if self.deaf or link.half_open:
                     continue
-                order = self._order(data)
-                if order == "before":
+                cut_point = self._cut_point(data)
+                if cut_point == "before":
                     break
                 if self.delay_requests_seconds:
                     time.sleep(self.delay_requests_seconds)
-                link.cut_at_answer = order == "after"
+                link.cut_at_reply = cut_point == "after"
                 link.server.sendall(data)
         self._finish(link)
 
-    def _down(self, link: _Link) -> None:
+    def _forward_replies(self, link: _Link) -> None:
         with suppress(OSError):
             while data := link.server.recv(65536):
-                if link.cut_at_answer:
+                if link.cut_at_reply:
                     break
-                if self.deaf or self.drop_replies or link.forgotten:
+                if self.deaf or self.drop_replies or link.half_open:
                     continue
                 if self.delay_seconds:
                     time.sleep(self.delay_seconds)
-                for truth, lie in self.lies.items():
-                    data = data.replace(truth, lie)
+                for original, replacement in self.lies.items():
+                    data = data.replace(original, replacement)
                 link.client.sendall(data)
         self._finish(link)
 
-    def _order(self, data: bytes) -> When | None:
+    def _cut_point(self, data: bytes) -> When | None:
         with self._lock:
             if self._pattern is None or self._pattern[0] not in data:
                 return None
             self._seen += 1
-            order = self._pattern[1](self._seen)
-            self.cuts += order is not None
-            return order
+            cut_point = self._pattern[1](self._seen)
+            self.cuts += cut_point is not None
+            return cut_point
 
     def _finish(self, link: _Link) -> None:
         with self._lock:
             self._open -= {link.client, link.server}
-        _end(link.client)
-        _end(link.server)
+        _disconnect(link.client)
+        _disconnect(link.server)
 
 
 def through(proxy: Proxy, url: str) -> str:
@@ -163,14 +162,14 @@ def port_of(url: str) -> int:
 
 
 class _Link:
-    """A client's connection and ours to the server."""
+    """A client connection and its upstream connection."""
 
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
         self.client, self.server = client, server
-        self.cut_at_answer = self.forgotten = False
+        self.cut_at_reply = self.half_open = False
 
 
-def _end(connection: socket.socket) -> None:
+def _disconnect(connection: socket.socket) -> None:
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
     connection.close()

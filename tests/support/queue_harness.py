@@ -22,7 +22,7 @@ COMPLETED, WAITING, FAILED = (
     Settled("waiting", None, "no"),
     Settled("failed"),
 )
-#: What the keys of a queue end with; jobs besides.
+#: Suffixes of a queue's keys, excluding job hashes.
 KEYS = {
     "ready:high": "list",
     "ready:normal": "list",
@@ -37,7 +37,7 @@ KEYS = {
 }
 
 
-#: Each server, and a cluster; every time only the last one, since these are many tests.
+#: Each server and a cluster. All but the last server are marked long.
 BACKENDS = [
     pytest.param(("queue", name, *CLIENTS[number % 2]), id=name, marks=() if name == SERVERS[-1] else pytest.mark.long)
     for number, name in enumerate(SERVERS)
@@ -46,16 +46,16 @@ BACKENDS.append(pytest.param(("queue-cluster", SERVERS[-1], 3), id=f"{SERVERS[-1
 
 
 def job(*, run_at: datetime | None = None, **headers: str) -> Event:
-    """A job, with headers as producers in other languages may write them."""
+    """Build a job with raw headers, as a producer in another language would."""
     if run_at is not None:
         headers["runat"] = run_at.isoformat()
-    made = Event(topic="mail", type="send", payload={"to": "x"}, headers=headers)
-    object.__setattr__(made, "topic", MAIL)
-    return made
+    created = Event(topic="mail", type="send", payload={"to": "x"}, headers=headers)
+    object.__setattr__(created, "topic", MAIL)
+    return created
 
 
 def batch(jobs: Sequence[Event], seq: int = 1, expected: Marker | None = None, stream: str = MAIL) -> Part:
-    """As the relay publishes them."""
+    """Build a batch of jobs as the relay does."""
     rows = [
         (
             j.data,
@@ -88,14 +88,14 @@ def add(backend: Queue, *jobs: Event) -> list[str]:
 
 
 def keys(backend: Queue, stream: str = MAIL) -> dict[str, str]:
-    """Ends of the queue's keys."""
+    """Return the suffixes of the queue's keys."""
     begin = f"{backend.key(stream)}:"
     found = sorted(key.decode() for key in backend.raw.scan_iter(match=f"{begin}*", count=1000))
     return {key.removeprefix(begin): key for key in found}
 
 
 def contents(backend: Queue) -> dict[str, Any]:
-    """All that the queue is, but for what changes by asking."""
+    """Return a snapshot of the queue, excluding fields that polling changes."""
     found: dict[str, Any] = {}
     for end, key in keys(backend).items():
         kind = backend.raw.type(key).decode()
@@ -139,7 +139,7 @@ def where(backend: Queue) -> dict[str, str]:
 
 
 def overdue(backend: Queue, *job_ids: str, milliseconds: int = 10**9) -> None:
-    """Let claims have ended so long ago."""
+    """Move the jobs' claim deadlines into the past."""
     for job_id in job_ids:
         backend.raw.zincrby(f"{backend.key(MAIL)}:claims", -milliseconds, job_id)
 
@@ -172,27 +172,30 @@ OTHERS: dict[str, Callable[[Queue, Delivery], Any]] = {
 
 
 class ReplyDroppingServer(OneServer):
-    """Has the server do everything, and never hears of it."""
+    """Runs commands and drops their replies."""
 
     lost = False
 
     def run(self, calls: Any, then: Any = ()) -> list[Any]:
         replies = super().run(calls, then)
-        sent = not any(getattr(reply, "code", None) == "NOSCRIPT" for reply in replies)  # else with its text, next
+        sent = not any(getattr(reply, "code", None) == "NOSCRIPT" for reply in replies)  # NOSCRIPT is retried with EVAL
         if self.lost and sent and calls[0][1][0] != b"SADD":
             raise TransportUnavailable("Redis: the reply is lost", "ConnectionError")
         return replies
 
 
 def where_running(backend: Queue) -> list[str]:
-    """Those that are claimed."""
+    """Return the IDs of claimed jobs."""
     return [job_id.decode() for job_id in backend.raw.zrange(f"{backend.key(MAIL)}:claims", 0, -1)]
 
 
 class PartlyUnavailableServer(OneServer):
-    """Cannot reach a queue, as if it were at another node of a cluster."""
+    """Fails for one queue, as if its cluster node were unavailable."""
 
     def run(self, calls: Any, then: Any = ()) -> list[Any]:
-        away = TransportUnavailable("Redis: the node is away", "ConnectionError")
+        unavailable = TransportUnavailable("Redis: node unavailable", "ConnectionError")
         replies = super().run(calls, then)
-        return [away if "{queue/away}" in call[0] else reply for call, reply in zip(calls, replies, strict=True)]
+        return [
+            unavailable if "{queue/unavailable}" in call[0] else reply
+            for call, reply in zip(calls, replies, strict=True)
+        ]

@@ -1,4 +1,4 @@
-"""Sentinels that watch a primary and its replicas, on this machine."""
+"""A local Sentinel deployment."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAME = "events"
 
 
 class _Sentinel(ValkeyServer):
-    """The same program in its other role; told by commands what to watch."""
+    """A server in Sentinel mode, configured at run time."""
 
     def _command(self, data: Path, port: int) -> list[str]:
         return [*super()._command(data, port), "--sentinel"]
@@ -45,20 +45,23 @@ class Watched:
                 stack.enter_context(redis.Redis.from_url(server.url, protocol=2, decode_responses=True))
                 for server in self.servers
             ]
-            asked: list[Any] = [
+            sentinel_clients: list[Any] = [
                 stack.enter_context(redis.Redis(port=sentinel.port, protocol=2, decode_responses=True))
                 for sentinel in self.sentinels
             ]
             port = self.servers[0].port
             clients[1].replicaof("127.0.0.1", port)
-            eventually(lambda: clients[1].role()[3] == "connected", 20)
-            for client in asked:
+            eventually(lambda: clients[1].role()[3] == "connected")
+            for client in sentinel_clients:
                 client.execute_command("SENTINEL", "MONITOR", NAME, "127.0.0.1", port, 2)
                 client.execute_command(
                     "SENTINEL", "SET", NAME, "down-after-milliseconds", 500, "failover-timeout", 3000
-                )  # fmt: skip
-            eventually(lambda: all(_sees_all(client) for client in asked), 30, "the sentinels know each other")
-            self._asked, self._stack = asked, stack.pop_all()
+                )
+            eventually(
+                lambda: all(_discovery_complete(client) for client in sentinel_clients),
+                message="sentinels are discovered",
+            )
+            self._sentinel_clients, self._stack = sentinel_clients, stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -70,13 +73,16 @@ class Watched:
         return f"redis+sentinel://{hosts}/{NAME}/0"
 
     def primary(self) -> ValkeyServer:
-        """The server that the sentinels name as the primary."""
-        ports = {int(client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", NAME)[1]) for client in self._asked}
+        """Return the primary. Raise `ValueError` while the sentinels disagree."""
+        ports = {
+            int(client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", NAME)[1])
+            for client in self._sentinel_clients
+        }
         (found,) = [server for server in self.servers if {server.port} == ports]
         return found
 
 
-def _sees_all(client: Any) -> bool:
+def _discovery_complete(client: Any) -> bool:
     fields = client.execute_command("SENTINEL", "MASTER", NAME)
     found = fields if isinstance(fields, dict) else dict(zip(fields[::2], fields[1::2], strict=True))
     return (str(found["num-slaves"]), str(found["num-other-sentinels"])) == ("1", "2")

@@ -1,4 +1,4 @@
-"""Test support: tls."""
+"""Certificates and TLS-enabled Redis servers."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
             openssl("x509", "-req", "-in", f"{name}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial",
                     "-days", "2", "-extfile", "names", "-out", f"{name}.crt")  # fmt: skip
     except FileNotFoundError:
-        missing("no openssl here")
+        missing("openssl is not installed")
     return folder
 
 
 def with_tls(certificate: Path, key: Path, authority: Path) -> tuple[ValkeyServer, int]:
-    """A server that asks for client certificates, and its port."""
+    """Start a server that requires client certificates. Return it and its TLS port."""
     for program in redis_servers().values():
         port = free_port()
         settings = {"tls-port": str(port), "tls-cert-file": str(certificate), "tls-key-file": str(key),
                     "tls-ca-cert-file": str(authority), "tls-auth-clients": "yes"}  # fmt: skip
         with suppress(EmbeddedServerError):
             return ValkeyServer(program=program, settings=settings).start(), port
-    return missing("no server here is built with TLS (apt-get install redis-server)")
+    return missing("no installed server supports TLS (apt-get install redis-server)")
 
 
 @pytest.fixture
 def tls_server(certificates: Path) -> Iterator[Callable[..., str]]:
-    """Starts a server that asks for client certificates; returns its address without options."""
+    """A factory that starts a server requiring client certificates and returns its URL without options."""
     with ExitStack() as stack:
 
         def start() -> str:

@@ -25,7 +25,6 @@ from tests.support.transports import (
     CLIENTS,
     GROUP,
     SERVERS,
-    Nodes,
     label,
     marker,
 )
@@ -34,7 +33,7 @@ BINARY = bytes(range(256))
 
 
 class Memory:
-    """How the suite does to a MemoryTransport what strangers, operators and crashes do."""
+    """A `MemoryTransport` with simulated external writes and data loss."""
 
     keeps_foreign_types = False
     is_queue = False
@@ -57,7 +56,7 @@ class Memory:
         return self.transport.pending(GROUP, stream)
 
     def age(self, deliveries: list[Delivery]) -> None:
-        """Let these have been pending for very long."""
+        """Make the deliveries idle for longer than any claim period."""
         for delivery in deliveries:
             pending = self.transport._streams[delivery.stream].groups[GROUP].pending
             pending[int(delivery.receipt)].delivered_at = float("-inf")
@@ -89,13 +88,13 @@ only_streams = pytest.mark.parametrize("backend", STREAMS, indirect=True)
 
 
 def published(backend: Any, *names: str, stream: str = "a") -> None:
-    """Put entries with these data into the stream."""
+    """Add one entry per payload to the stream."""
     for name in names:
         backend.add(stream, {b"data": name.encode()})
 
 
 def released(backend: Any, consumer: str, stream: str) -> list[Delivery]:
-    """What was handed back, as another gets it."""
+    """Fetch released deliveries as `consumer`."""
     if backend.is_queue:
         return list(backend.transport.read(GROUP, consumer, [stream], 10, 0))
     return list(backend.transport.claim(GROUP, consumer, stream, 60, 10).deliveries)
@@ -109,22 +108,6 @@ def in_stream(backend: Any, stream: str = "a") -> list[str]:
     return [fields[b"data"].decode() for fields in backend.entries(stream)]
 
 
-def all_idle(backend: Any, idle_seconds: float) -> bool:
-    if isinstance(backend, Memory):
-        import time
-
-        pending = backend.transport._streams["a"].groups[GROUP].pending.values()
-        return all(time.monotonic() - p.delivered_at >= idle_seconds for p in pending)
-    if backend.is_queue:
-        seconds, microseconds = (
-            backend.raw.time() if not isinstance(backend, Nodes) else backend._cluster.clients[0].time()
-        )
-        ended = 1000 * (seconds + 60 - idle_seconds) + microseconds / 1000
-        return int(backend.raw.zcount(f"{backend.key('a')}:claims", "-inf", ended)) == 100
-    found = backend.raw.xpending_range(backend.key("a"), GROUP, "-", "+", 100, idle=round(idle_seconds * 1000))
-    return len(found) == 100
-
-
 def is_blocked(backend: Any) -> bool:
     if isinstance(backend, Memory):
         return bool(backend.transport._changed._waiters)  # type: ignore[attr-defined]  # of threading.Condition
@@ -132,7 +115,7 @@ def is_blocked(backend: Any) -> bool:
 
 
 def batch(seq: int, expected: Marker | None = None, events: int = 2, stream: str = "a") -> Part:
-    """A batch as the relay publishes it: its last entry says so."""
+    """Build a batch as the relay does, with the batch label on its last entry."""
     run = wire([(b"1", f"{seq}.{n}", "t", None, None, None, None, None, None) for n in range(events)], label(seq))
     return Part(stream, expected, marker(seq), run, 1, 3600)
 
@@ -150,7 +133,7 @@ def group_of(state: StreamState, name: str = GROUP) -> GroupState:
 
 
 def progress(backend: Any) -> tuple[Any, ...]:
-    """What is pending, the oldest of it and what is acknowledged; and where it can be told, what is delivered."""
+    """Return the pending count, oldest pending entry and acknowledged batch, plus delivery progress if known."""
     found = group_of(backend.transport.inspect("a"))
     if backend.is_queue:
         return found.pending, found.oldest_pending, found.acked
@@ -158,8 +141,8 @@ def progress(backend: Any) -> tuple[Any, ...]:
 
 
 def trim(backend: Any, *groups: str) -> int:
-    """Trim what can be trimmed, once the entries are older than this millisecond; returns what is left."""
-    time.sleep(0.002)  # ids are milliseconds, and only what is older is trimmed
+    """Wait for the next millisecond, trim the stream, and return the remaining payloads."""
+    time.sleep(0.002)  # IDs have millisecond resolution, and only older entries are trimmed
     state = backend.transport.inspect("a", groups=groups, keep_seconds=0)
     assert state.length == len(backend.entries("a"))
     assert state.missing == 0

@@ -1,4 +1,4 @@
-"""Test support: transports."""
+"""Redis backends and batch builders for transport tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CLIENTS = [(2, False), (3, True), (2, True), (3, False)]
 
 
 class Server:
-    """The same for a StreamTransport, past the transport, on a client of its own."""
+    """A `StreamTransport`, with direct access to its keys through the client `raw`."""
 
     keeps_foreign_types = True
     is_queue = False
@@ -40,11 +40,11 @@ class Server:
         self.transport = self.another()
 
     def client(self) -> redis.Redis:
-        made = redis.Redis.from_url(
+        created = redis.Redis.from_url(
             self._url, protocol=self._protocol, decode_responses=self._decode, socket_timeout=30
         )
-        self._clients.append(made)
-        return made
+        self._clients.append(created)
+        return created
 
     def another(self, wait: Wait | None = None) -> Any:
         return StreamTransport(self.client(), self.prefix, wait)
@@ -74,8 +74,8 @@ class Server:
     def blocked(self) -> int:
         return int(self.raw.info("clients")["blocked_clients"])
 
-    def limit_memory(self, most_bytes: int) -> None:
-        self.raw.config_set("maxmemory", most_bytes)
+    def limit_memory(self, max_bytes: int) -> None:
+        self.raw.config_set("maxmemory", max_bytes)
 
     def close(self) -> None:
         for key in self.raw.scan_iter(match=f"{self.prefix}*", count=1000):
@@ -85,7 +85,7 @@ class Server:
 
 
 class Nodes(Server):
-    """The same for a cluster; `raw` is redis-py's own client of it."""
+    """A stream backend on a cluster. `raw` is a `RedisCluster`."""
 
     kind: Any = StreamTransport
 
@@ -96,18 +96,18 @@ class Nodes(Server):
         self.raw = cluster.raw(protocol=2)
 
     def another(self, wait: Wait | None = None) -> Any:
-        made = self.kind.from_url(
+        created = self.kind.from_url(
             f"{self._cluster.url}?protocol={self._protocol}", prefix=self.prefix, timeout_seconds=30, wait=wait
         )
-        self._transports.append(made)
-        return made
+        self._transports.append(created)
+        return created
 
     def blocked(self) -> int:
         return sum(int(client.info("clients")["blocked_clients"]) for client in self._cluster.clients)
 
-    def limit_memory(self, most_bytes: int) -> None:
+    def limit_memory(self, max_bytes: int) -> None:
         for client in self._cluster.clients:
-            client.config_set("maxmemory", most_bytes)
+            client.config_set("maxmemory", max_bytes)
 
     def close(self) -> None:
         for transport in self._transports:
@@ -116,7 +116,7 @@ class Nodes(Server):
 
 
 class Queue(Server):
-    """The same for a ListTransport."""
+    """A `ListTransport`, with direct access to its keys."""
 
     is_queue = True
 
@@ -139,7 +139,7 @@ class Queue(Server):
             self.raw.delete(key)
 
     def entries(self, stream: str) -> list[dict[bytes, bytes]]:
-        """Of jobs that are ready."""
+        """Return the wire fields of ready jobs."""
         ids = [job_id.decode() for job_id in self.raw.lrange(f"{self.key(stream)}:ready:normal", 0, -1)]
         jobs = [self.raw.hgetall(f"{self.key(stream)}:job:{job_id}") for job_id in ids]
         return [{name: value for name, value in job.items() if name[:1] != b":"} for job in jobs]
@@ -159,19 +159,16 @@ class Queue(Server):
 
 
 class QueueNodes(Nodes, Queue):
-    """The same for a cluster."""
+    """A queue backend on a cluster."""
 
     kind = ListTransport
-    add, delete, lose, entries, pending, age = (
-        Queue.add, Queue.delete, Queue.lose, Queue.entries, Queue.pending, Queue.age
-    )  # fmt: skip
     blocked = Queue.blocked
 
     def _nodes(self) -> list[Any]:
         return list(self._cluster.clients)
 
 
-def made(details: Any, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]) -> Any:
+def create_backend(details: Any, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]) -> Any:
     kind, name, protocol, *decode = details
     if kind.endswith("cluster"):
         return (QueueNodes if kind == "queue-cluster" else Nodes)(clusters(name), protocol)
@@ -186,12 +183,12 @@ def label(seq: int) -> str:
     return marker(seq).label
 
 
-def part(seq: int, expected: Marker | None = None, stream: str = "a", events: int = 1, **more: Any) -> Part:
+def part(seq: int, expected: Marker | None = None, stream: str = "a", events: int = 1, **options: Any) -> Part:
     names = [f"{seq}.{n}" for n in range(events)]
     run = Run(["data", "id", "type"], [[name.encode() for name in names], names, ["t"] * events])
-    return Part(stream, expected, more.pop("marker", marker(seq)), [run] if events else [], **more)
+    return Part(stream, expected, options.pop("marker", marker(seq)), [run] if events else [], **options)
 
 
 def names(deliveries: list[Delivery]) -> list[str]:
-    """Their receipts, without the tokens of claims."""
+    """Return the receipts without their claim tokens."""
     return [delivery.receipt.partition(":")[0] for delivery in deliveries]

@@ -1,7 +1,8 @@
-"""Servers of every kind, for the suites of transports."""
+"""Redis and Valkey servers shared by the transport tests."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
@@ -13,7 +14,7 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture(scope="session")
 def clusters() -> Iterator[Callable[[str], Cluster]]:
-    """A cluster of three primaries by its name in `redis_servers`; each is started once, when first asked for."""
+    """Return a three-primary cluster by its name in `redis_servers`, started on first use."""
     with ExitStack() as stack:
         started: dict[str, Cluster] = {}
 
@@ -27,7 +28,7 @@ def clusters() -> Iterator[Callable[[str], Cluster]]:
 
 @pytest.fixture(scope="session")
 def server_urls() -> Iterator[Callable[[str], str]]:
-    """The address of a server by its name in `redis_servers`; each is started once, when first asked for."""
+    """Return a server's URL by its name in `redis_servers`, started on first use."""
     started: dict[str, ValkeyServer] = {}
 
     def url(name: str) -> str:
@@ -38,3 +39,12 @@ def server_urls() -> Iterator[Callable[[str], str]]:
     yield url
     for server in started.values():
         server.close()
+
+
+@pytest.fixture
+def closed_ports() -> Iterator[list[int]]:
+    """Two reserved local ports that refuse connections."""
+    with socket.socket() as first, socket.socket() as second:
+        first.bind(("127.0.0.1", 0))
+        second.bind(("127.0.0.1", 0))
+        yield [first.getsockname()[1], second.getsockname()[1]]

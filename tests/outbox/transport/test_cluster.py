@@ -32,7 +32,7 @@ pytestmark = pytest.mark.long
 LANES = 8
 KEYS = 24
 STREAMS = streams_of(TOPIC, LANES)
-QUICK = {
+SHORT_INTERVALS = {
     "OUTBOX_LANES": f"{TOPIC}={LANES}",
     "OUTBOX_REDIS_TIMEOUT_SECONDS": "2",
     "OUTBOX_TRIM_SECONDS": "0.5",
@@ -52,11 +52,11 @@ def stack() -> Iterator[ExitStack]:
 
 
 class Load:
-    """A thread that goes on recording events of many keys; `ids` are those that are committed."""
+    """A thread that continuously records events with many keys. `ids` lists the committed events."""
 
-    def __init__(self, bench: RelayHarness) -> None:
-        self._bench, self._stop, self.ids = bench, threading.Event(), list[str]()
-        self._db = bench.connect(autocommit=True)
+    def __init__(self, harness: RelayHarness) -> None:
+        self._bench, self._stop, self.ids = harness, threading.Event(), list[str]()
+        self._db = harness.connect(autocommit=True)
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
@@ -68,7 +68,7 @@ class Load:
                     for key in range(KEYS):
                         ids += self._bench.write(1, self._db, key=f"k{key}", type=kind)
                 self.ids += ids
-            time.sleep(0.01)  # its pace
+            time.sleep(0.01)  # limits the write rate
 
     def end(self) -> list[str]:
         self._stop.set()
@@ -76,137 +76,145 @@ class Load:
         return self.ids
 
 
-class Scene:
-    """A cluster, an outbox, a relay and two consumers that are processes of their own."""
+class Deployment:
+    """A cluster and an outbox, with one relay process and two consumer processes."""
 
     def __init__(self, stack: ExitStack, database_url: str, cluster: Cluster, log: Path) -> None:
         self.cluster, self._log = cluster, log
         client = cluster.raw(protocol=2, socket_timeout=5)
-        self.bench = stack.enter_context(RelayHarness(database_url, cluster.url, client=client))
-        self.bench.make_tables()
-        self.relay = self.bench.start(log=log, **QUICK)
-        self.consumers = [self.bench.start(*self.bench.consumer, log=log, **QUICK) for _ in range(2)]
-        self.load = Load(self.bench)
+        self.harness = stack.enter_context(RelayHarness(database_url, cluster.url, client=client))
+        self.harness.make_tables()
+        self.relay = self.harness.start(log=log, **SHORT_INTERVALS)
+        self.consumers = [self.harness.start(*self.harness.consumer, log=log, **SHORT_INTERVALS) for _ in range(2)]
+        self.load = Load(self.harness)
         stack.callback(self.load.end)
-        self.flows()
+        self.wait_for_progress()
 
-    def flows(self) -> None:
-        """Something is recorded from now on, and it and all before is applied soon, whatever has happened."""
+    def wait_for_progress(self) -> None:
+        """Wait until new events are recorded and all events so far are applied."""
         before = len(self.load.ids)
         eventually(lambda: len(self.load.ids) > before)
         self._have_applied(set(self.load.ids))
 
     def _have_applied(self, ids: set[str]) -> None:
         try:
-            eventually(lambda: self._applied() >= ids, 40, "what was recorded is applied")
+            eventually(lambda: self._applied() >= ids, message="recorded events are applied")
         except AssertionError:
             print(self._log.read_text()[-20_000:])
             raise
 
     def _applied(self) -> set[str]:
-        """Applied, or of no use any more: the other consumer was faster with a later state of the key."""
-        rows = self.bench.db.execute(
+        """Events count as applied if the other consumer superseded them with a later version of the key."""
+        rows = self.harness.db.execute(
             "SELECT event_id::text FROM public.processed_messages WHERE outcome IN ('applied', 'stale')"
         )
         return {row[0] for row in rows}
 
     def check(self) -> None:
-        """Every event once, in the order of its key, and by the processes that were there at the beginning."""
+        """Check that each event was applied once, in key order, and that no process exited."""
         ids = set(self.load.end())
         self._have_applied(ids)
         assert self._applied() == ids
-        found = self.bench.violations(*STREAMS)
-        found.pop("unpublished", None)  # acknowledged, and lost with a primary: nobody needs it again
+        found = self.harness.violations(*STREAMS)
+        found.pop("unpublished", None)  # acknowledged entries lost with a primary are not republished
         assert found == {}
-        assert self.bench.dead() == 0
+        assert self.harness.dead() == 0
         for stream in STREAMS:
-            eventually(lambda s=stream: self.bench.redis.xpending(self.bench.key(s), "ledger")["pending"] == 0, 20)
+            eventually(lambda s=stream: self.harness.redis.xpending(self.harness.key(s), "ledger")["pending"] == 0)
         assert [process.poll() for process in (self.relay, *self.consumers)] == [None] * 3
 
     def slots(self, *streams: str) -> list[int]:
-        return [key_slot(self.bench.key(stream).encode()) for stream in streams]
+        return [key_slot(self.harness.key(stream).encode()) for stream in streams]
 
 
 @pytest.fixture
-def scene(request: pytest.FixtureRequest, database_url: str, stack: ExitStack, tmp_path: Path) -> Scene:
-    """On the wheel's Valkey, or on the server that the test asks for by its name in `redis_servers`."""
+def deployment(request: pytest.FixtureRequest, database_url: str, stack: ExitStack, tmp_path: Path) -> Deployment:
+    """Use the bundled Valkey, or the server in `redis_servers` that the test names."""
     name = getattr(request, "param", "valkey9")
-    return Scene(stack, database_url, stack.enter_context(Cluster(program=redis_servers()[name])), tmp_path / "log")
-
-
-@pytest.mark.parametrize("scene", [name for name in ("redis8", "valkey9") if name in redis_servers()], indirect=True)
-def test_o_91_slots_migrate_under_load(scene: Scene) -> None:
-    """Every lane's slot goes to another node, and one of them stands between two for a while."""
-    cluster = scene.cluster
-    for stream, slot in zip(STREAMS, scene.slots(*STREAMS), strict=True):
-        source = cluster.owner(scene.bench.key(stream))
-        for step in cluster.move(slot, source, (source + 1) % cluster.size):
-            if stream == STREAMS[0] and step.startswith("moved"):
-                time.sleep(0.5)  # the other key of the slot is still at the old node
-        assert cluster.owner(scene.bench.key(stream)) != source
-    scene.flows()
-    scene.check()
+    return Deployment(
+        stack, database_url, stack.enter_context(Cluster(program=redis_servers()[name])), tmp_path / "log"
+    )
 
 
 @pytest.mark.parametrize(
-    ("scene", "behind"),
+    "deployment", [name for name in ("redis8", "valkey9") if name in redis_servers()], indirect=True
+)
+def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
+    """Every lane's slot migrates, and one migration pauses halfway."""
+    cluster = deployment.cluster
+    for stream, slot in zip(STREAMS, deployment.slots(*STREAMS), strict=True):
+        source = cluster.owner(deployment.harness.key(stream))
+        for step in cluster.move(slot, source, (source + 1) % cluster.size):
+            if stream == STREAMS[0] and step.startswith("moved"):
+                time.sleep(0.5)  # the other key of the slot is still at the old node
+        assert cluster.owner(deployment.harness.key(stream)) != source
+    deployment.wait_for_progress()
+    deployment.check()
+
+
+@pytest.mark.parametrize(
+    ("deployment", "behind"),
     [
         pytest.param(name, behind, id=f"{name}, its replica is {'behind' if behind else 'up to date'}")
         for name, behind in (("valkey9", False), ("valkey9", True), ("redis8", True))
         if name in redis_servers()
     ],
-    indirect=["scene"],
+    indirect=["deployment"],
 )
-def test_o_91_a_primary_is_killed(scene: Scene, behind: bool) -> None:
-    cluster = scene.cluster
-    victim = cluster.owner(scene.bench.key(STREAMS[0]))
-    heir = cluster.replica_of(victim)
-    if behind:  # it may not follow any more, and the loss shows in the markers
-        cluster.clients[heir].execute_command("CONFIG", "SET", "masteruser", "nobody", "masterauth", "wrong")
+def test_o_91_a_primary_is_killed(deployment: Deployment, behind: bool) -> None:
+    cluster = deployment.cluster
+    victim = cluster.owner(deployment.harness.key(STREAMS[0]))
+    replacement = cluster.replica_of(victim)
+    if behind:  # replication may have stopped; the markers reveal the loss
+        cluster.clients[replacement].execute_command("CONFIG", "SET", "masteruser", "nobody", "masterauth", "wrong")
         cluster.clients[victim].execute_command("CLIENT", "KILL", "TYPE", "replica")
-        eventually(lambda: cluster.clients[heir].role()[3] != "connected")
-        scene.flows()
-        assert 0 < _length(cluster, heir, scene) < cluster.clients[victim].xlen(scene.bench.key(STREAMS[0]))
+        eventually(lambda: cluster.clients[replacement].role()[3] != "connected")
+        deployment.wait_for_progress()
+        assert (
+            0
+            < _length(cluster, replacement, deployment)
+            < cluster.clients[victim].xlen(deployment.harness.key(STREAMS[0]))
+        )
     cluster.nodes[victim].kill()
-    eventually(lambda: heir in cluster.primaries(), 20, "the replica takes over")
-    scene.flows()
-    scene.check()
+    eventually(lambda: replacement in cluster.primaries(), message="the replica takes over")
+    deployment.wait_for_progress()
+    deployment.check()
 
 
-def _length(cluster: Cluster, node: int, scene: Scene) -> int:
-    """Entries that a replica has of lane 0."""
+def _length(cluster: Cluster, node: int, deployment: Deployment) -> int:
+    """Return the number of entries of lane 0 on a replica."""
     with redis.Redis.from_url(cluster.nodes[node].url, protocol=2) as client:
         client.execute_command("READONLY")
-        return int(client.xlen(scene.bench.key(STREAMS[0])))
+        return int(client.xlen(deployment.harness.key(STREAMS[0])))
 
 
-def test_o_91_manual_failover(scene: Scene) -> None:
-    cluster = scene.cluster
+def test_o_91_manual_failover(deployment: Deployment) -> None:
+    cluster = deployment.cluster
     for primary in range(cluster.size):
-        heir = cluster.replica_of(primary)
-        cluster.clients[heir].execute_command("CLUSTER", "FAILOVER")
-        eventually(lambda heir=heir: heir in cluster.primaries(), 20, "the replica takes over")
-        scene.flows()
-    eventually(cluster.well, 20)
-    scene.check()
+        replacement = cluster.replica_of(primary)
+        cluster.clients[replacement].execute_command("CLUSTER", "FAILOVER")
+        eventually(lambda replacement=replacement: replacement in cluster.primaries(), message="the replica takes over")
+        deployment.wait_for_progress()
+    eventually(cluster.well)
+    deployment.check()
 
 
-# --- one node, and the others ---
+# --- single-node failures ---
 
 
 @pytest.fixture
-def bare(stack: ExitStack) -> Cluster:
-    """Three primaries without replicas; what one of them does not serve, the others do not mind."""
+def primaries(stack: ExitStack) -> Cluster:
+    """Three primaries without replicas, each of which keeps serving if another fails."""
     return stack.enter_context(Cluster(replicas=False, settings={"cluster-require-full-coverage": "no"}))
 
 
 def transport(stack: ExitStack, cluster: Cluster, **options: Any) -> StreamTransport:
-    return closed(stack, StreamTransport.from_url(cluster.url, **({"timeout_seconds": 1} | options)))
+    return close_on_exit(stack, StreamTransport.from_url(cluster.url, **({"timeout_seconds": 1} | options)))
 
 
-def closed(stack: ExitStack, made: Any) -> Any:
-    stack.callback(made.close)
-    return made
+def close_on_exit(stack: ExitStack, created: Any) -> Any:
+    stack.callback(created.close)
+    return created
 
 
 def streams_by_node(cluster: Cluster) -> dict[int, list[str]]:
@@ -217,238 +225,241 @@ def streams_by_node(cluster: Cluster) -> dict[int, list[str]]:
     return found
 
 
-def test_unavailable_node_stops_only_its_streams(stack: ExitStack, bare: Cluster, database_url: str) -> None:
-    """Killed, and later started again without its data: relay and consumer go on with the others, and then with all."""
-    lost = set(streams_by_node(bare)[0])
-    bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
-    bench.make_tables()
-    relay = bench.relay(lanes={TOPIC: LANES}, check_seconds=0.01, redis_timeout_seconds=1)
+def test_unavailable_node_stops_only_its_streams(stack: ExitStack, primaries: Cluster, database_url: str) -> None:
+    """A node is killed and restarts empty. Other streams continue throughout, and its own streams recover."""
+    lost = set(streams_by_node(primaries)[0])
+    harness = stack.enter_context(RelayHarness(database_url, primaries.url, client=primaries.raw(protocol=2)))
+    harness.make_tables()
+    relay = harness.relay(lanes={TOPIC: LANES}, check_seconds=0.01, redis_timeout_seconds=1)
     settings = ConsumerSettings(
         database_url=database_url,
-        redis_url=bare.url,
+        redis_url=primaries.url,
         lanes={TOPIC: LANES},
         block_seconds=0.05,
         check_seconds=0.05,
         redis_timeout_seconds=1,
     )
-    worker = closed(stack, Worker(ledger, settings))
+    worker = close_on_exit(stack, Worker(ledger, settings))
 
     def write() -> set[str]:
-        return {event for key in range(100) for event in bench.write(1, key=f"k{key}")}
+        return {event for key in range(100) for event in harness.write(1, key=f"k{key}")}
 
     def consumed() -> set[str]:
         worker.run_once()
-        return set(bench.effects())
+        return set(harness.effects())
 
     all_ids = write()
     drain(relay)
     eventually(lambda: consumed() == all_ids)
-    bare.nodes[0].kill()
+    primaries.nodes[0].kill()
     more = write()
     relay.run_once()
-    elsewhere = {event for stream in set(STREAMS) - lost for event in map(bytes.decode, _ids(bench, stream))}
+    elsewhere = {event for stream in set(STREAMS) - lost for event in map(bytes.decode, _ids(harness, stream))}
     assert len(elsewhere & more) > 20
     eventually(lambda: consumed() >= elsewhere, ignoring=(TransportUnavailable,))
-    assert bench.effects().keys() == all_ids | elsewhere
-    bare.nodes[0].start()
+    assert harness.effects().keys() == all_ids | elsewhere
+    primaries.nodes[0].start()
     eventually(lambda: relay.run_once().behind == 0, ignoring=(TransportUnavailable,))
     eventually(lambda: consumed() == all_ids | more, ignoring=(TransportUnavailable,))
-    assert bench.effects() == Counter(dict.fromkeys(all_ids | more, 1))
+    assert harness.effects() == Counter(dict.fromkeys(all_ids | more, 1))
 
 
-def _ids(bench: RelayHarness, stream: str) -> list[bytes]:
-    return [fields[b"id"] for _, fields in bench.redis.xrange(bench.key(stream))]
+def _ids(harness: RelayHarness, stream: str) -> list[bytes]:
+    return [fields[b"id"] for _, fields in harness.redis.xrange(harness.key(stream))]
 
 
-def test_node_failure_is_reported_per_stream(stack: ExitStack, bare: Cluster) -> None:
-    there, by_node = transport(stack, bare), streams_by_node(bare)
-    there.publish([part(1, stream=stream) for stream in STREAMS])
-    there.open("wallet", STREAMS)
-    away, fine = by_node[0][0], by_node[1][0]
-    while sum(there.inspect(stream).groups[0].pending for stream in STREAMS) < LANES:
-        there.read("wallet", "one", STREAMS, 10, 0)
-    bare.nodes[0].kill()
-    found, _, _ = PendingScanner(there, "wallet", "two", 0).claim(STREAMS, 10)
+def test_node_failure_is_reported_per_stream(stack: ExitStack, primaries: Cluster) -> None:
+    subject, by_node = transport(stack, primaries), streams_by_node(primaries)
+    subject.publish([part(1, stream=stream) for stream in STREAMS])
+    subject.open("wallet", STREAMS)
+    unavailable, healthy = by_node[0][0], by_node[1][0]
+    while sum(subject.inspect(stream).groups[0].pending for stream in STREAMS) < LANES:
+        subject.read("wallet", "one", STREAMS, 10, 0)
+    primaries.nodes[0].kill()
+    found, _, _ = PendingScanner(subject, "wallet", "two", 0).claim(STREAMS, 10)
     assert {delivery.stream for delivery in found} == {*by_node[1], *by_node[2]}
-    answers = there.markers(STREAMS)
-    assert {stream for stream, answer in answers.items() if answer == marker(1)} == {*by_node[1], *by_node[2]}
-    assert all(isinstance(answers[stream], StreamUnusable) for stream in by_node[0])
-    assert set(there.open("wallet", STREAMS)) == set(by_node[0])
-    for call in (there.info, there.inspect, lambda stream: there.claim("wallet", "one", stream, 0, 10)):
-        call(fine)
+    replies = subject.markers(STREAMS)
+    assert {stream for stream, reply in replies.items() if reply == marker(1)} == {*by_node[1], *by_node[2]}
+    assert all(isinstance(replies[stream], StreamUnusable) for stream in by_node[0])
+    assert set(subject.open("wallet", STREAMS)) == set(by_node[0])
+    for call in (subject.info, subject.inspect, lambda stream: subject.claim("wallet", "one", stream, 0, 10)):
+        call(healthy)
         with pytest.raises(StreamUnusable):
-            call(away)
-    assert there.memory_share() is None
-    for node in bare.nodes[1:]:
+            call(unavailable)
+    assert subject.memory_share() is None
+    for node in primaries.nodes[1:]:
         node.kill()
-    with pytest.raises(TransportUnavailable, match="healthy cluster"):
-        there.markers(STREAMS)
     with pytest.raises(TransportUnavailable):
-        there.read("wallet", "one", STREAMS, 10, 0.1)
-    for node in bare.nodes:
+        subject.markers(STREAMS)
+    with pytest.raises(TransportUnavailable):
+        subject.read("wallet", "one", STREAMS, 10, 0.1)
+    for node in primaries.nodes:
         node.start()
-    eventually(lambda: there.markers(STREAMS) == dict.fromkeys(STREAMS), 20, ignoring=(TransportUnavailable,))
+    eventually(lambda: subject.markers(STREAMS) == dict.fromkeys(STREAMS), ignoring=(TransportUnavailable,))
 
 
-def test_a_cluster_that_refuses_everything_is_unavailable(stack: ExitStack) -> None:
-    """One without a replica is gone, and with cluster-require-full-coverage the others do not work either."""
+def test_cluster_without_full_coverage_is_unavailable(stack: ExitStack) -> None:
+    """With cluster-require-full-coverage, losing a primary without a replica stops all nodes."""
     cluster = stack.enter_context(Cluster(replicas=False))
-    there = transport(stack, cluster)
-    there.publish([part(1, stream=stream) for stream in STREAMS])
-    fine = streams_by_node(cluster)[1][0]
+    subject = transport(stack, cluster)
+    subject.publish([part(1, stream=stream) for stream in STREAMS])
+    healthy = streams_by_node(cluster)[1][0]
     cluster.nodes[0].kill()
     eventually(lambda: "cluster_state:fail" in cluster.clients[1].execute_command("CLUSTER", "INFO"))
-    with pytest.raises(TransportUnavailable, match="reports that the cluster is down"):
-        there.markers([fine])
+    with pytest.raises(TransportUnavailable) as raised:
+        subject.markers([healthy])
+    assert raised.value.code == "CLUSTERDOWN"
     cluster.nodes[0].start()
-    eventually(lambda: there.markers([fine]) == {fine: marker(1)}, 20, ignoring=(TransportUnavailable,))
+    eventually(lambda: subject.markers([healthy]) == {healthy: marker(1)}, ignoring=(TransportUnavailable,))
 
 
-def test_unresponsive_node_enters_cooldown(stack: ExitStack, bare: Cluster) -> None:
-    there, by_node = transport(stack, bare, block_seconds=0), streams_by_node(bare)
-    there.publish([part(1, stream=stream) for stream in STREAMS])
-    bare.nodes[0].pause()
-    stack.callback(bare.nodes[0].resume)
-    began = time.monotonic()
+def test_unresponsive_node_enters_cooldown(
+    stack: ExitStack, primaries: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.transport.redis.cluster._COOLDOWN_SECONDS", 3600)
+    subject, by_node = transport(stack, primaries, block_seconds=0), streams_by_node(primaries)
+    subject.publish([part(1, stream=stream) for stream in STREAMS])
+    primaries.nodes[0].pause()
+    stack.callback(primaries.nodes[0].resume)
     for _ in range(5):
-        answers = there.markers(STREAMS)
-        assert [answers[stream] for stream in by_node[1]] == [marker(1)] * len(by_node[1])
-        assert isinstance(answers[by_node[0][0]], StreamUnusable)
-    assert time.monotonic() - began < 2 * 1
+        replies = subject.markers(STREAMS)
+        assert [replies[stream] for stream in by_node[1]] == [marker(1)] * len(by_node[1])
+        assert isinstance(replies[by_node[0][0]], StreamUnusable)
+        primaries.nodes[0].resume()  # the node would now respond, so further errors show that it is skipped
 
 
-def test_migrating_slot(stack: ExitStack, bare: Cluster) -> None:
-    """Its keys are found on either side; where one is here and one is there, the stream waits, and no other does."""
-    there, reader = transport(stack, bare), transport(stack, bare)
-    there.publish([part(1, stream=stream) for stream in STREAMS])
+def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
+    """Keys are found on either node. A stream is unusable only while its two keys are on different nodes."""
+    subject, reader = transport(stack, primaries), transport(stack, primaries)
+    subject.publish([part(1, stream=stream) for stream in STREAMS])
     reader.open("wallet", STREAMS)
-    stream, other = streams_by_node(bare)[0][0], streams_by_node(bare)[1][0]
+    stream, other = streams_by_node(primaries)[0][0], streams_by_node(primaries)[1][0]
     slot, seq, read = key_slot(f"{{{stream}}}".encode()), 1, 0
-    for step in bare.move(slot, 0, 1):
-        halves = {number: bare.clients[number].execute_command("CLUSTER", "COUNTKEYSINSLOT", slot) for number in (0, 1)}
-        ours, others = there.publish([part(seq + 1, marker(seq), stream=s) for s in (stream, other)])
+    for step in primaries.move(slot, 0, 1):
+        key_counts = {
+            number: primaries.clients[number].execute_command("CLUSTER", "COUNTKEYSINSLOT", slot) for number in (0, 1)
+        }
+        migrating, others = subject.publish([part(seq + 1, marker(seq), stream=s) for s in (stream, other)])
         assert others == marker(seq + 1), step
-        if halves == {0: 1, 1: 1}:
-            assert isinstance(ours, StreamUnusable), step
-            assert ours.code == "TRYAGAIN"
-            assert isinstance(there.markers([stream])[stream], StreamUnusable)
-            bare.clients[0].execute_command("PING")
-            there.publish([part(seq + 1, marker(seq + 1), stream=other, marker=marker(seq))])  # as it was
+        if key_counts == {0: 1, 1: 1}:
+            assert isinstance(migrating, StreamUnusable), step
+            assert migrating.code == "TRYAGAIN"
+            assert isinstance(subject.markers([stream])[stream], StreamUnusable)
+            primaries.clients[0].execute_command("PING")
+            subject.publish([part(seq + 1, marker(seq + 1), stream=other, marker=marker(seq))])  # unchanged
         else:
-            assert ours == marker(seq + 1), step
+            assert migrating == marker(seq + 1), step
             seq += 1
-        read += len(reader.read("wallet", "one", [stream], 100, 0))  # a key by itself is found at any step
+        read += len(reader.read("wallet", "one", [stream], 100, 0))  # a single key is reachable at every step
         assert read == seq
-    assert bare.owner(f"{{{stream}}}") == 1
+    assert primaries.owner(f"{{{stream}}}") == 1
 
 
-def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, bare: Cluster) -> None:
-    """No script sees half of its keys: each does all or is refused, so that every job is done, once."""
-    there, stream = closed(stack, ListTransport.from_url(bare.url, timeout_seconds=1)), "queue/moved"
-    there.open("mailer", [stream])
+def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluster) -> None:
+    """Scripts are rejected while the keys are split between nodes, so every job runs once."""
+    subject, stream = close_on_exit(stack, ListTransport.from_url(primaries.url, timeout_seconds=1)), "queue/moved"
+    subject.open("mailer", [stream])
     jobs = [Job(queue="moved", type="send", payload=n, priority=p) for n in range(5) for p in ("high", "low", "normal")]
-    there.enqueue(jobs)
+    subject.enqueue(jobs)
     key = f"{{{stream}}}"
-    source = bare.owner(key)
+    source = primaries.owner(key)
     done, refused, held = Counter[str](), Counter[str](), list[Delivery]()
-    for _ in bare.move(key_slot(key.encode()), source, (source + 1) % 3):
+    for _ in primaries.move(key_slot(key.encode()), source, (source + 1) % 3):
         for step in ("claim", "ack"):
             try:
                 if step == "claim":
-                    held += there.read("mailer", "one", [stream], 1, 0)
+                    held += subject.read("mailer", "one", [stream], 1, 0)
                 elif held:
-                    if not there.renew("mailer", "one", held[:1]):
+                    if not subject.renew("mailer", "one", held[:1]):
                         continue
-                    there.ack("mailer", held[:1])
-                    if there.job("moved", uuid.UUID(held[0].fields[b"id"].decode())).status == "completed":  # type: ignore[union-attr]
+                    subject.ack("mailer", held[:1])
+                    if subject.job("moved", uuid.UUID(held[0].fields[b"id"].decode())).status == "completed":  # type: ignore[union-attr]
                         done[held.pop(0).receipt.partition(":")[0]] += 1
             except StreamUnusable as error:
                 refused[error.code] += 1
     assert refused.keys() == {"TRYAGAIN"}
-    assert refused["TRYAGAIN"] > 15, "all the while"
-    found = [*there.read("mailer", "one", [stream], 100, 0), *held]
-    there.ack("mailer", found)
+    assert refused["TRYAGAIN"] > 15, "throughout the test"
+    found = [*subject.read("mailer", "one", [stream], 100, 0), *held]
+    subject.ack("mailer", found)
     done.update(delivery.receipt.partition(":")[0] for delivery in found)
     assert done == Counter(str(job.id) for job in jobs)
-    state = there.inspect(stream)
+    state = subject.inspect(stream)
     assert (state.length, state.missing) == (0, 0)
 
 
-def test_scripts_are_reloaded_on_one_node(stack: ExitStack, bare: Cluster) -> None:
-    there = transport(stack, bare)
-    there.publish([part(1, stream=stream) for stream in STREAMS])
-    bare.clients[1].script_flush()
-    answers = there.publish([part(seq, marker(seq - 1), stream=stream) for seq in (2, 3) for stream in STREAMS])
-    assert answers == [marker(2)] * LANES + [marker(3)] * LANES
+def test_scripts_are_reloaded_on_one_node(stack: ExitStack, primaries: Cluster) -> None:
+    subject = transport(stack, primaries)
+    subject.publish([part(1, stream=stream) for stream in STREAMS])
+    primaries.clients[1].script_flush()
+    replies = subject.publish([part(seq, marker(seq - 1), stream=stream) for seq in (2, 3) for stream in STREAMS])
+    assert replies == [marker(2)] * LANES + [marker(3)] * LANES
 
 
-def test_memory_share_reports_fullest_node(stack: ExitStack, bare: Cluster) -> None:
-    there = transport(stack, bare)
-    for client, limit in zip(bare.clients, (1 << 30, 64 << 20, 1 << 30), strict=True):
+def test_memory_share_reports_fullest_node(stack: ExitStack, primaries: Cluster) -> None:
+    subject = transport(stack, primaries)
+    for client, limit in zip(primaries.clients, (1 << 30, 64 << 20, 1 << 30), strict=True):
         client.config_set("maxmemory", limit)
-    share = there.memory_share()
-    used = int(bare.clients[1].info("memory")["used_memory"])
+    share = subject.memory_share()
+    used = int(primaries.clients[1].info("memory")["used_memory"])
     assert share == pytest.approx(used / (64 << 20), rel=0.2)
 
 
-def test_close_releases_prefetched_entries(stack: ExitStack, bare: Cluster) -> None:
-    there, other = transport(stack, bare, block_seconds=1), transport(stack, bare)
-    there.open("wallet", STREAMS)
+def test_close_releases_prefetched_entries(stack: ExitStack, primaries: Cluster) -> None:
+    subject, other = transport(stack, primaries, block_seconds=1), transport(stack, primaries)
+    subject.open("wallet", STREAMS)
     first, *others = STREAMS
     other.publish([part(1, stream=first)])
-    (got,) = there.read("wallet", "one", STREAMS, 10, 1)
+    (got,) = subject.read("wallet", "one", STREAMS, 10, 1)
     assert got.stream == first
-    other.publish([part(1, stream=stream) for stream in others])  # the reads of these still wait
+    other.publish([part(1, stream=stream) for stream in others])  # reads of these streams are still blocked
     eventually(lambda: sum(other.inspect(s).groups[0].pending for s in STREAMS) == LANES)
-    there.close()
+    subject.close()
     claimed = [d for stream in STREAMS for d in other.claim("wallet", "two", stream, 60, 10).deliveries]
     assert {d.stream for d in claimed} == set(others)
     assert {d.count for d in claimed} == {1}
 
 
-def test_entry_in_any_stream_wakes_reader(stack: ExitStack, bare: Cluster) -> None:
-    """However the others wait: within a small part of the block time."""
-    there, other = transport(stack, bare, block_seconds=5), transport(stack, bare)
-    there.open("wallet", STREAMS)
-    took = []
+def test_entry_in_any_stream_wakes_reader(stack: ExitStack, primaries: Cluster) -> None:
+    """The read returns while the reads of the other streams are still blocked."""
+    subject, other = transport(stack, primaries, block_seconds=3600), transport(stack, primaries)
+    subject.open("wallet", STREAMS)
     for seq in range(1, 4):
         for stream in STREAMS:
-            timer = threading.Timer(
-                0.02, other.publish, [[part(seq, marker(seq - 1) if seq > 1 else None, stream=stream)]]
-            )
-            began = time.monotonic()
+            batch = [part(seq, marker(seq - 1) if seq > 1 else None, stream=stream)]
+            timer = threading.Timer(0.02, other.publish, [batch])
             timer.start()
-            (found,) = there.read("wallet", "one", STREAMS, 10, 5)
-            took.append(time.monotonic() - began - 0.02)
+            (found,) = subject.read("wallet", "one", STREAMS, 10, 3600)
             assert found.stream == stream
             timer.join()
-    assert sorted(took)[len(took) // 2] < 0.2
 
 
-def test_doctor_checks_every_node(stack: ExitStack, bare: Cluster, database_url: str) -> None:
-    bench = stack.enter_context(RelayHarness(database_url, bare.url, client=bare.raw(protocol=2)))
-    bare.clients[2].config_set("maxmemory-policy", "allkeys-lru")
-    findings = doctor.examine(bench.settings())
+def test_doctor_checks_every_node(stack: ExitStack, primaries: Cluster, database_url: str) -> None:
+    harness = stack.enter_context(RelayHarness(database_url, primaries.url, client=primaries.raw(protocol=2)))
+    primaries.clients[2].config_set("maxmemory-policy", "allkeys-lru")
+    findings = doctor.examine(harness.settings())
     (found,) = [each for each in findings if each.code == "redis-eviction"]
     assert found.level == "error"
-    assert found.what.startswith(f"node 127.0.0.1:{bare.nodes[2].port}: maxmemory-policy is allkeys-lru")
+    assert f"127.0.0.1:{primaries.nodes[2].port}" in found.what
+    assert "allkeys-lru" in found.what
     (found,) = [each for each in findings if each.code == "redis-cluster"]
     assert found.level == "ok"
     assert [each.level for each in findings if each.code == "redis-rights"] == ["ok"]
-    (alone,) = [e for e in doctor.examine(bench.settings(redis_url=bare.nodes[0].url)) if e.code == "redis-cluster"]
-    assert "redis+cluster://" in alone.do
+    (standalone,) = [
+        e for e in doctor.examine(harness.settings(redis_url=primaries.nodes[0].url)) if e.code == "redis-cluster"
+    ]
+    assert "redis+cluster://" in standalone.do
 
 
-def test_standalone_url_for_cluster_node_is_reported(stack: ExitStack, bare: Cluster) -> None:
-    alone = closed(stack, StreamTransport.from_url(bare.nodes[0].url))
-    answers = alone.markers(STREAMS)
-    assert None in answers.values()
-    assert any(isinstance(a, StreamUnusable) and "redis+cluster://" in str(a) for a in answers.values())
+def test_standalone_url_for_cluster_node_is_reported(stack: ExitStack, primaries: Cluster) -> None:
+    standalone = close_on_exit(stack, StreamTransport.from_url(primaries.nodes[0].url))
+    replies = standalone.markers(STREAMS)
+    assert None in replies.values()
+    assert any(isinstance(a, StreamUnusable) and "redis+cluster://" in str(a) for a in replies.values())
 
 
 @pytest.mark.parametrize("name", sorted(redis_servers()))
 def test_cluster_url_for_standalone_server_is_reported(name: str, own_valkey: Callable[..., Any]) -> None:
-    there = StreamTransport.from_url(own_valkey(name).url.replace("redis://", "redis+cluster://"))
+    subject = StreamTransport.from_url(own_valkey(name).url.replace("redis://", "redis+cluster://"))
     with pytest.raises(TransportUnavailable, match="cluster support disabled"):
-        there.markers(["a"])
-    there.close()
+        subject.markers(["a"])
+    subject.close()

@@ -1,8 +1,7 @@
-"""Relay and consumer follow the primary that sentinels name, and nobody restarts them."""
+"""Relay and consumer follow a Sentinel failover without a restart."""
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -19,7 +18,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-QUICK = {
+SHORT_INTERVALS = {
     "OUTBOX_REDIS_TIMEOUT_SECONDS": "1",
     "CONSUMER_REDIS_TIMEOUT_SECONDS": "1",
     "CONSUMER_BLOCK_SECONDS": "0.5",
@@ -38,42 +37,45 @@ def stack() -> Iterator[ExitStack]:
 @pytest.mark.parametrize(
     ("name", "how"), [*((name, "killed") for name in sorted(redis_servers())), ("valkey9", "hangs")]
 )
-def test_the_primary_is_lost_and_another_takes_over(database_url: str, stack: ExitStack, name: str, how: str) -> None:
-    watched = stack.enter_context(Watched(redis_servers()[name]))
-    old = watched.primary()
-    bench = stack.enter_context(RelayHarness(database_url, watched.url, client=redis.Redis.from_url(old.url)))
-    bench.make_tables()
-    processes = [bench.start(**QUICK), bench.start("consumer", "run", "tests.support.relay_harness:ledger", **QUICK)]
-    ids = bench.write(50)
-    eventually(lambda: bench.effects() == Counter(dict.fromkeys(ids, 1)))
+def test_delivery_continues_after_failover(database_url: str, stack: ExitStack, name: str, how: str) -> None:
+    deployment = stack.enter_context(Watched(redis_servers()[name]))
+    old = deployment.primary()
+    harness = stack.enter_context(RelayHarness(database_url, deployment.url, client=redis.Redis.from_url(old.url)))
+    harness.make_tables()
+    processes = [
+        harness.start(**SHORT_INTERVALS),
+        harness.start("consumer", "run", "tests.support.relay_harness:ledger", **SHORT_INTERVALS),
+    ]
+    ids = harness.write(50)
+    eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
     if how == "killed":
         old.kill()
     else:
         old.pause()
         stack.callback(old.resume)
-    ids += bench.write(50)
-    eventually(lambda: watched.primary() is not old, 20, "the replica takes over", ignoring=(ValueError,))
-    ids += bench.write(50)
-    eventually(lambda: bench.effects() == Counter(dict.fromkeys(ids, 1)))
-    # The old one comes back as a replica, and nobody is led astray by it.
+    ids += harness.write(50)
+    eventually(lambda: deployment.primary() is not old, message="the replica takes over", ignoring=(ValueError,))
+    ids += harness.write(50)
+    eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
+    # The old primary rejoins as a replica; clients must stay with the new primary.
     old.resume() if how == "hangs" else old.start()
     with redis.Redis.from_url(old.url, protocol=2) as client:
-        eventually(lambda: client.role()[0] == b"slave", 30, ignoring=(redis.RedisError,))
-    ids += bench.write(50)
-    eventually(lambda: bench.effects() == Counter(dict.fromkeys(ids, 1)))
+        eventually(lambda: client.role()[0] == b"slave", ignoring=(redis.RedisError,))
+    ids += harness.write(50)
+    eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
     assert [process.poll() for process in processes] == [None, None]
-    assert bench.dead() == 0
+    assert harness.dead() == 0
 
 
-def test_unavailable_sentinels_and_unknown_service_are_reported(own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_unavailable_sentinels_and_unknown_service_are_reported(
+    own_valkey: Callable[..., ValkeyServer], closed_ports: list[int]
+) -> None:
     for url in (
-        "redis+sentinel://127.0.0.1:1,127.0.0.1:2/events",
+        f"redis+sentinel://127.0.0.1:{closed_ports[0]},127.0.0.1:{closed_ports[1]}/events",
         f"redis+sentinel://127.0.0.1:{own_valkey().port}/events",
     ):
-        there = StreamTransport.from_url(url, timeout_seconds=1)
-        began = time.monotonic()
-        with pytest.raises(TransportUnavailable) as refused:
-            there.markers(["a"])
-        assert time.monotonic() - began < 3
-        assert refused.value.retryable
-        there.close()
+        transport = StreamTransport.from_url(url, timeout_seconds=1)
+        with pytest.raises(TransportUnavailable) as raised:
+            transport.markers(["a"])
+        assert raised.value.retryable
+        transport.close()

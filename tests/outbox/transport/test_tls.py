@@ -29,25 +29,25 @@ PAGE = (ROOT / "docs/operations/tls.md").read_text()
 
 @pytest.fixture(scope="module")
 def folder() -> Iterator[Path]:
-    """An authority, certificates for ``localhost`` and the client ``relay``, and another authority."""
+    """A CA with certificates for ``localhost`` and the client ``relay``, and an unrelated CA."""
     if shutil.which("openssl") is None:
         missing("no openssl here")
     authority, *member = re.findall(r"^\$ (openssl .*)$", PAGE, re.MULTILINE)
-    with tempfile.TemporaryDirectory() as made:  # not pytest's: the server's account must get there
-        os.chmod(made, 0o755)
-        (Path(made) / "other").mkdir()
+    with tempfile.TemporaryDirectory() as created:  # the server's account cannot read tmp_path
+        os.chmod(created, 0o755)
+        (Path(created) / "other").mkdir()
         for command, where, name in [
-            (authority, made, ""), (authority, f"{made}/other", ""),
-            *((command, made, name) for name in ("localhost", "relay") for command in member),
+            (authority, created, ""), (authority, f"{created}/other", ""),
+            *((command, created, name) for name in ("localhost", "relay") for command in member),
         ]:  # fmt: skip
             subprocess.run(
                 ["sh", "-ec", command], cwd=where, env=os.environ | {"NAME": name}, check=True, capture_output=True
             )
-        yield Path(made)
+        yield Path(created)
 
 
 def address(name: str, folder: Path, port: int, *, client: bool = False) -> str:
-    """The page's own, with our files and port."""
+    """Return the documented URL with the test's files and port."""
     first, more = re.findall(rf"export {name}=['\"](.*)['\"]$", PAGE, re.MULTILINE)
     url = first + (more.removeprefix(f"${name}") if client else "")
     url = url.replace("/etc/ssl", str(folder)).replace("redis.example.com:6379", f"localhost:{port}")
@@ -56,7 +56,7 @@ def address(name: str, folder: Path, port: int, *, client: bool = False) -> str:
 
 @pytest.fixture
 def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
-    """The port of a server that takes nobody without TLS, and ``relay`` by certificate; the wheel's cannot."""
+    """The port of a TLS-only server that authenticates ``relay`` by certificate. The bundled one lacks TLS."""
     capable = [path for path in postgres_servers().values() if path.is_relative_to("/usr/lib/postgresql")]
     if not capable:
         missing("no PostgreSQL with TLS here (apt-get install postgresql)")
@@ -65,7 +65,7 @@ def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
     shutil.copy(folder / "localhost.key", key)
     key.chmod(0o600)
     if os.getuid() == 0:
-        shutil.chown(key, "nobody")  # whom the server runs as then
+        shutil.chown(key, "nobody")  # the account that the server runs as
     files = {"db.example.com.pem": "localhost.pem", "db.example.com.key": "server.key", "ca.pem": "ca.pem"}
     settings = {"hba_file": f"{folder}/hba"}
     for name, file, value in re.findall(
@@ -84,7 +84,7 @@ def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
 
 @pytest.fixture
 def streams(folder: Path) -> Iterator[int]:
-    """The TLS port of a server that wants certificates."""
+    """The TLS port of a server that requires client certificates."""
     server, port = with_tls(*(folder / name for name in ("localhost.pem", "localhost.key", "ca.pem")))
     assert set(re.findall(r" (tls-[a-z-]+) ", shown("docs/operations/tls.md", "servers"))) == server.settings.keys() - {
         "tls-auth-clients"
@@ -93,31 +93,33 @@ def streams(folder: Path) -> Iterator[int]:
     server.close()
 
 
-def test_everything_works_by_certificate_and_a_wrong_one_is_named(folder: Path, database: int, streams: int) -> None:
+def test_certificate_authentication_and_documented_errors(folder: Path, database: int, streams: int) -> None:
     database_url = address("DATABASE_URL", folder, database, client=True)
     redis_url = address("REDIS_URL", folder, streams, client=True)
-    with RelayHarness(database_url, redis_url) as bench:
-        assert bench.db.pgconn.ssl_in_use
-        ids = bench.write(3)
-        assert drain(bench.relay()).published == 3
-        assert bench.consume() == Counter(dict.fromkeys(ids, 1))
-    other, ours = f"{folder}/other/ca.pem", f"{folder}/ca.pem"
+    with RelayHarness(database_url, redis_url) as harness:
+        assert harness.db.pgconn.ssl_in_use
+        ids = harness.write(3)
+        assert drain(harness.relay()).published == 3
+        assert harness.consume() == Counter(dict.fromkeys(ids, 1))
+    other, trusted = f"{folder}/other/ca.pem", f"{folder}/ca.pem"
     for name, url in (("database", database_url), ("redis", redis_url)):
-        assert said(database_url, redis_url, name, url.replace(ours, other)) == "certificate verify failed"
-        assert said(database_url, redis_url, name, url.replace("localhost", "127.0.0.1")) == (
+        assert reported_error(database_url, redis_url, name, url.replace(trusted, other)) == "certificate verify failed"
+        assert reported_error(database_url, redis_url, name, url.replace("localhost", "127.0.0.1")) == (
             "certificate is not valid for" if name == "redis" else "does not match host name"
         )
-        wants_one = {"certificate required", "EOF occurred in violation of protocol"}  # by who is faster
-        assert said(database_url, redis_url, name, re.sub(r"&ssl(_?cert).*", "", url)) in (
-            wants_one if name == "redis" else {"requires a valid client certificate"}
+        redis_errors = {"certificate required", "EOF occurred in violation of protocol"}  # depends on timing
+        assert reported_error(database_url, redis_url, name, re.sub(r"&ssl(_?cert).*", "", url)) in (
+            redis_errors if name == "redis" else {"requires a valid client certificate"}
         )
-    found = said(database_url, redis_url, "redis", redis_url.replace("rediss://", "redis://").partition("?")[0])
+    found = reported_error(
+        database_url, redis_url, "redis", redis_url.replace("rediss://", "redis://").partition("?")[0]
+    )
     assert found in ("Connection closed by server", "Connection reset by peer")
 
 
-def said(database_url: str, redis_url: str, name: str, url: str) -> str:
-    """The first of the page's reasons that the doctor's words have, if this is the address."""
-    given: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url} | {f"{name}_url": url}
+def reported_error(database_url: str, redis_url: str, name: str, url: str, **settings: Any) -> str:
+    """Return the first documented error that the doctor reports for this URL."""
+    given: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url} | {f"{name}_url": url} | settings
     (found,) = (each.what for each in doctor.examine(RelaySettings(**given)) if each.code == f"{name}-unavailable")
     reasons = re.findall(r"`([^`]+)`", " ".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE)))
     return next((reason for reason in reasons if reason in found), found)
@@ -126,13 +128,19 @@ def said(database_url: str, redis_url: str, name: str, url: str) -> str:
 def test_a_server_without_tls_is_refused(
     folder: Path, postgres_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
-    """Also where an attacker has taken it away."""
+    """Clients never fall back to plaintext, which prevents a downgrade."""
     plain = own_valkey().port
     assert plain is not None
     port = psycopg.conninfo.conninfo_to_dict(postgres_url)["port"]
     database_url, redis_url = address("DATABASE_URL", folder, int(port or 5432)), address("REDIS_URL", folder, plain)
-    assert said(database_url, redis_url, "database", database_url) == "server does not support SSL"
-    assert said(database_url, redis_url, "redis", redis_url) == "Timeout connecting to server"
+    assert (
+        reported_error(database_url, redis_url, "database", database_url, redis_timeout_seconds=0.2)
+        == "server does not support SSL"
+    )
+    assert (
+        reported_error(database_url, redis_url, "redis", redis_url, redis_timeout_seconds=0.2)
+        == "Timeout connecting to server"
+    )
 
 
 @pytest.mark.parametrize(("name", "purpose"), [("localhost", "sslserver"), ("relay", "sslclient")])

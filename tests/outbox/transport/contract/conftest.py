@@ -12,7 +12,7 @@ from tests.support.transport_contract import QUEUES, REDIS_STREAMS, STREAMS, Mem
 from tests.support.transports import (
     Queue,
     Server,
-    made,
+    create_backend,
 )
 
 
@@ -20,11 +20,11 @@ from tests.support.transports import (
 def backend(
     request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
 ) -> Iterator[Any]:
-    """A transport (`backend.transport`) and how to interfere with it."""
+    """A transport (`backend.transport`) with direct access to its storage."""
     if request.param == ("memory",):
         yield Memory()
         return
-    server = made(request.param, server_urls, clusters)
+    server = create_backend(request.param, server_urls, clusters)
     yield server
     server.close()
 
@@ -33,8 +33,8 @@ def backend(
 def server(
     request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
 ) -> Iterator[Server]:
-    """Only the servers, for what memory cannot suffer."""
-    found = made(request.param, server_urls, clusters)
+    """Redis backends only, for failures that cannot occur in memory."""
+    found = create_backend(request.param, server_urls, clusters)
     yield found
     found.close()
 
@@ -43,6 +43,6 @@ def server(
 def jobs(
     request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
 ) -> Iterator[Queue]:
-    found = made(request.param, server_urls, clusters)
+    found = create_backend(request.param, server_urls, clusters)
     yield found
     found.close()

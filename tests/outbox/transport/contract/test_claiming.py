@@ -13,7 +13,7 @@ from outbox.errors import GroupLost
 from outbox.transport import (
     Delivery,
 )
-from tests.support.transport_contract import all_idle, data, published, released
+from tests.support.transport_contract import data, published, released
 from tests.support.transports import (
     GROUP,
     Server,
@@ -35,7 +35,7 @@ def test_only_idle_entries_are_claimed(backend: Any) -> None:
     assert names(again) == names(claimed)
 
 
-def test_claims_go_page_by_page_to_the_end(backend: Any) -> None:
+def test_claim_pagination(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     published(backend, *map(str, range(10)))
     backend.transport.read(GROUP, "one", ["a"], 100, 0)
@@ -50,7 +50,7 @@ def test_claims_go_page_by_page_to_the_end(backend: Any) -> None:
 
 
 def test_claim_pages_skip_active_entries(backend: Any) -> None:
-    """However much older deliveries are renewed, those that are idle come at once."""
+    """Renewed older deliveries do not delay the claiming of idle ones."""
     backend.transport.open(GROUP, ["a"])
     published(backend, *map(str, range(10)))
     found = backend.transport.read(GROUP, "one", ["a"], 100, 0)
@@ -80,9 +80,8 @@ def test_o_13_concurrent_claimers_get_each_delivery_once(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     names = [str(n) for n in range(100)]
     published(backend, *names)
-    backend.transport.read(GROUP, "dead", ["a"], 100, 0)
-    idle_seconds = 0.3  # far more than the claims take, so that what one has taken is not due for the next
-    eventually(lambda: all_idle(backend, idle_seconds))
+    backend.age(backend.transport.read(GROUP, "dead", ["a"], 100, 0))
+    idle_seconds = 3600  # a new claim cannot expire during the test
     transports = [backend.another() for _ in range(8)]
     barrier = threading.Barrier(8)
 
@@ -114,10 +113,10 @@ def test_recovered_deliveries_keep_their_counts(backend: Any) -> None:
     assert again in left
     assert data(backend.transport.left(GROUP, "dead", "a", 2)) == ["1", "2"]
     assert backend.transport.left(GROUP, "nobody", "a", 10) == []
-    quick, other, count = (
-        ("2", "1", 2) if backend.is_queue else ("1", "2", 1)
-    )  # what has waited for longest, or is oldest
-    assert data(backend.transport.claim(GROUP, "quick", "a", 0, 1).deliveries) == [quick]  # before the heir
+    quick, other, count = ("2", "1", 2) if backend.is_queue else ("1", "2", 1)  # the longest idle or the oldest
+    assert data(backend.transport.claim(GROUP, "quick", "a", 0, 1).deliveries) == [
+        quick
+    ]  # claimed before the replacement worker
     wanted = [left[0], left[1], replace(left[2], count=4), *backend.transport.left(GROUP, "dead", "b", 10)]
     assert data(backend.transport.inherit(GROUP, "heir", "dead", wanted)) == [other, "3", "5"]
     assert backend.transport.inherit(GROUP, "late", "dead", wanted) == []
@@ -127,7 +126,7 @@ def test_recovered_deliveries_keep_their_counts(backend: Any) -> None:
         (b"3", 4),
     ]
     assert data(backend.transport.left(GROUP, "quick", "a", 10)) == [quick]
-    assert backend.transport.claim(GROUP, "other", "b", 60, 10).deliveries == [], "it is the heir's, from now on"
+    assert backend.transport.claim(GROUP, "other", "b", 60, 10).deliveries == [], "the replacement worker owns it"
     with pytest.raises(GroupLost):
         backend.transport.left("none", "dead", "a", 10)
 
@@ -203,7 +202,9 @@ def test_owned_deliveries_are_recounted(backend: Any) -> None:
     assert backend.transport.recount(GROUP, "one", first) == []
     wanted = [replace(found[0], count=7), replace(found[1], count=1), found[2]]
     assert backend.transport.recount(GROUP, "two", wanted) == wanted[:2]
-    assert backend.transport.claim(GROUP, "three", "a", 60, 10).deliveries == []  # they stay ours, from now on
+    assert (
+        backend.transport.claim(GROUP, "three", "a", 60, 10).deliveries == []
+    )  # still owned, with the idle time reset
     assert [d.count for d in backend.transport.claim(GROUP, "three", "a", 0, 10).deliveries] == [8, 2]
     assert backend.transport.recount(GROUP, "three", []) == []
 
@@ -223,7 +224,7 @@ def test_o_12_renewed_delivery_is_not_claimed_or_counted(backend: Any) -> None:
 
 
 def test_o_14_lost_claims_are_not_taken_back(backend: Any) -> None:
-    """By whatever it is asked for; nor what was acknowledged, or is pending no more since the group is gone."""
+    """No operation regains a delivery that was claimed, acknowledged or lost with its group."""
     backend.transport.open(GROUP, ["a", "b"])
     published(backend, "1", "2", "3")
     published(backend, "4", stream="b")
@@ -231,11 +232,13 @@ def test_o_14_lost_claims_are_not_taken_back(backend: Any) -> None:
     (taken,) = backend.transport.claim(GROUP, "successor", "a", 0, 1).deliveries
     backend.transport.ack(GROUP, found[1:2])
     backend.lose("b") if backend.keeps_foreign_types else backend.transport.drop_group(GROUP, "b")
-    for ask in (backend.transport.renew, backend.transport.recount):
-        assert ask(GROUP, "paused", found) == [found[2]]
+    for operation in (backend.transport.renew, backend.transport.recount):
+        assert operation(GROUP, "paused", found) == [found[2]]
     backend.transport.hand_back(GROUP, "paused", found)
-    his = taken if backend.is_queue else found[0]
-    assert backend.transport.renew(GROUP, "successor", [his, *found]) == ([his] if backend.is_queue else [his, his])
+    inherited = taken if backend.is_queue else found[0]
+    assert backend.transport.renew(GROUP, "successor", [inherited, *found]) == (
+        [inherited] if backend.is_queue else [inherited, inherited]
+    )
     assert taken.count == 2
     assert backend.pending("a") == (1 if backend.is_queue else 2)
 
@@ -249,7 +252,7 @@ def test_deleted_pending_entry_is_reported_as_owned_once(backend: Any) -> None:
     assert backend.transport.renew(GROUP, "one", found) == (found[1:] if backend.is_queue else found)
 
 
-def test_thousands_of_deliveries_are_held_at_once(server: Server) -> None:
+def test_one_call_updates_thousands_of_deliveries(server: Server) -> None:
     server.transport.open(GROUP, ["a"])
     with server.raw.pipeline(transaction=False) as pipeline:
         for number in range(5000):
@@ -264,7 +267,7 @@ def test_thousands_of_deliveries_are_held_at_once(server: Server) -> None:
 
 
 def test_unavailable_stream_is_not_treated_as_lost(server: Server) -> None:
-    """It may be of a node of a cluster that is away, and comes back; or the right to ask is missing."""
+    """The cause may be a temporarily unavailable cluster node or a missing permission."""
     server.transport.open(GROUP, ["a", "b"])
     published(server, "1")
     published(server, "2", stream="b")

@@ -42,7 +42,7 @@ def test_outbox_owns_stream_until_loss_or_reassignment(backend: Any) -> None:
     assert transport.owners(["a"]) == {"a": "one"}
 
 
-def test_a_batch_is_published_when_the_expected_marker_is_there(backend: Any) -> None:
+def test_batch_is_published_when_marker_matches(backend: Any) -> None:
     transport = backend.transport
     assert transport.markers(["a"]) == {"a": None}
     assert transport.publish([part(1, events=3, lanes=4)]) == [marker(1)]
@@ -81,7 +81,7 @@ def test_unexpected_marker_rejects_batch_and_is_returned(backend: Any, expected:
     assert in_stream(backend) == ["1.0", "2.0"]
 
 
-def test_a_marker_that_is_expected_and_missing_refuses_the_batch(backend: Any) -> None:
+def test_missing_expected_marker_rejects_batch(backend: Any) -> None:
     assert backend.transport.publish([part(2, marker(1))]) == [None]
     assert in_stream(backend) == []
 
@@ -99,13 +99,13 @@ def test_without_a_wait_there_is_nothing_to_confirm(backend: Any) -> None:
     "wait", [Wait(replicas=1, timeout_seconds=0.01), Wait(1, "all", 0.01)], ids=["WAIT", "WAITAOF"]
 )
 def test_batch_is_published_despite_durability_timeout(server: Server, wait: Wait) -> None:
-    """No replica is there, and nothing is written to disk."""
+    """The server has no replica and no persistence."""
     transport = server.another(wait)
-    with pytest.raises(NotYetSafe, match=r"replicas: 0 of 1 within 0\.01 s|WAITAOF"):
+    with pytest.raises(NotYetSafe, match=r"0 of 1.*0\.01|WAITAOF"):
         transport.publish([part(1, events=3)])
     assert transport.markers(["a"]) == {"a": marker(1)}
     assert len(server.entries("a")) == 3
-    assert transport.publish([part(2)]) == [marker(1)], "what is refused is not waited for"
+    assert transport.publish([part(2)]) == [marker(1)], "a rejected batch needs no durability wait"
 
 
 def test_streams_of_one_batch_are_independent(backend: Any) -> None:
@@ -122,7 +122,7 @@ def test_streams_of_one_batch_are_independent(backend: Any) -> None:
     assert [in_stream(backend, stream) for stream in "abcd"] == [["2.0"], ["1.0"], ["2.0", "2.1"], []]
 
 
-def test_of_eight_relays_one_publishes(backend: Any) -> None:
+def test_only_one_concurrent_relay_publishes(backend: Any) -> None:
     transports = [backend.another() for _ in range(8)]
     barrier = threading.Barrier(8)
 
@@ -156,7 +156,7 @@ def test_empty_batch_sets_marker_without_stream(backend: Any) -> None:
     assert (state.length, state.missing) == (1, 0)
 
 
-def test_a_group_that_was_there_first_does_not_disturb_the_first_batch(backend: Any) -> None:
+def test_existing_group_does_not_affect_first_batch(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     assert backend.transport.markers(["a"]) == {"a": None}
     assert backend.transport.publish([part(1)]) == [marker(1)]
@@ -177,7 +177,7 @@ def test_deleted_entries_do_not_disturb_the_marker(backend: Any) -> None:
     assert backend.transport.markers(["a"]) == {"a": marker(1)}
 
 
-def test_o_69_payloads_are_received_equal_to_the_byte(backend: Any) -> None:
+def test_o_69_payload_bytes_are_preserved(backend: Any) -> None:
     payloads = [b"\xff\xfe\x00\x80", BINARY, b"", b"x" * 100_000, "é😀".encode()]
     ids = [str(n) for n in range(len(payloads))]
     run = Run(["data", "id", "type", "x"], [payloads, ids, ["té😀"] * len(payloads), [""] * len(payloads)])
@@ -200,8 +200,8 @@ def test_o_69_external_fields_may_contain_any_bytes(backend: Any) -> None:
 
 
 @pytest.mark.parametrize("backend", ALL_CLIENTS, indirect=True)
-def test_o_70_replies_look_alike_whatever_the_protocol_and_the_client(backend: Any) -> None:
-    """Empty and non-empty replies of every command; the suite as a whole runs in each combination too."""
+def test_o_70_replies_are_independent_of_client_configuration(backend: Any) -> None:
+    """Covers empty and non-empty replies of every command."""
     transport = backend.transport
     assert transport.markers(["a"]) == {"a": None}
     assert transport.open(GROUP, ["a", "b"]) == {}

@@ -52,12 +52,11 @@ def test_unopened_queue_on_full_server_can_be_drained(jobs: Queue) -> None:
 
 
 def test_history_eviction_preserves_requeued_job(jobs: Queue) -> None:
-    """Its data were lost (evicted, say) after it had ended, and it was added once more."""
-    transport = jobs.transport
-    transport._kept = 2
+    """A finished job loses its data, for example by eviction, and is enqueued again."""
+    transport = ListTransport(jobs.transport._servers, jobs.prefix, kept=2)
     transport.open(GROUP, ["queue/a"])
 
-    def end_one() -> None:
+    def finish_job() -> None:
         transport.enqueue([Job(queue="a", type="t", payload=None)])
         transport.ack(GROUP, transport.read(GROUP, "one", ["queue/a"], 1, 0))
 
@@ -67,14 +66,14 @@ def test_history_eviction_preserves_requeued_job(jobs: Queue) -> None:
     jobs.raw.delete(f"{jobs.key('queue/a')}:job:{job.id}")
     transport.enqueue([Job(queue="a", type="t", payload=None, id=job.id, run_at=timedelta(days=1))])
     for _ in range(3):
-        end_one()
+        finish_job()
     found = transport.job("a", job.id)
     assert found is not None
     assert (found.status, b"data" in found.fields) == ("delayed", True)
 
 
 def test_invalid_due_time_does_not_retain_job(jobs: Queue) -> None:
-    """Its consumer is to say what is wrong."""
+    """The job is delivered so that its consumer can report the error."""
     times = ["2030-13-31T09:00:00Z", "2030-00-31T09:00:00Z", "2030-01-32T09:00:00Z", "2030-01-31T99:00:00Z", "soon"]
     rows = [(b"{}", str(uuid7()), "t", None, None, None, None, None, f'{{"runat": "{time}"}}') for time in times]
     jobs.transport.publish([Part("a", None, marker(1), wire(rows, label(1)))])
@@ -85,19 +84,20 @@ def test_invalid_due_time_does_not_retain_job(jobs: Queue) -> None:
 def test_denied_queue_discovery_is_not_retried_early(
     own_valkey: Callable[..., ValkeyServer],
 ) -> None:
-    """Each try is in ACL LOG; rights for streams alone are what most have."""
+    """Each denial adds to ACL LOG, and most users have stream permissions only."""
     server = own_valkey()
     raw: Any = redis.Redis.from_url(server.url)
     raw.execute_command("ACL", "SETUSER", "few", "on", ">pw", "~{a*", "+@all")
     transport = ListTransport(redis.Redis.from_url(server.url.replace("://", "://few:pw@")), claim_seconds=60)
+    before = time.monotonic()
     transport.reclaim_when_due()
-    assert 10 < transport._reclaim_due - time.monotonic() <= 15
+    assert before + 15 <= transport._reclaim_due <= time.monotonic() + 15
     transport.close()
     raw.close()
 
 
 def test_inspection_cost_is_independent_of_history_size(own_valkey: Callable[..., ValkeyServer]) -> None:
-    """The relay looks every few seconds; only who wants to know goes through the histories."""
+    """The relay inspects every few seconds, so histories are scanned only on request."""
     client: Any = redis.Redis.from_url(own_valkey().url)
     lists = ListTransport(client)
     lists.open(GROUP, ["queue/a"])

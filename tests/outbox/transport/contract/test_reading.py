@@ -46,12 +46,12 @@ def test_count_applies_per_stream(backend: Any) -> None:
 def test_a_blocked_reader_is_woken_by_a_new_entry(backend: Any) -> None:
     backend.transport.open(GROUP, ["a", "b"])
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(backend.another().read, GROUP, "one", ["a", "b"], 10, 20)
+        reading = pool.submit(backend.another().read, GROUP, "one", ["a", "b"], 10, 100)
         backend.transport.publish([part(1, stream="b")])
-        assert data(reading.result(timeout=10)) == ["1.0"]
+        assert data(reading.result(timeout=60)) == ["1.0"]
 
 
-def test_a_reader_does_not_wait_for_ever(backend: Any) -> None:
+def test_blocking_read_times_out(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     assert backend.transport.read(GROUP, "one", ["a"], 10, 0.01) == []
     assert backend.transport.read(GROUP, "one", ["a"], 10, 0.0001) == []

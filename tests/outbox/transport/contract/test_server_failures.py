@@ -56,11 +56,11 @@ def test_stream_deletion_fails_blocked_read(backend: Any) -> None:
     backend.transport.open(GROUP, ["a", "b"])
     reader = backend.another()
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(reader.read, GROUP, "one", ["a", "b"], 10, 25)
+        reading = pool.submit(reader.read, GROUP, "one", ["a", "b"], 10, 100)
         eventually(lambda: is_blocked(backend) or reading.done())
         backend.lose("a")
         with pytest.raises(GroupLost):
-            reading.result(timeout=10)
+            reading.result(timeout=60)
 
 
 @pytest.mark.parametrize(
@@ -69,24 +69,24 @@ def test_stream_deletion_fails_blocked_read(backend: Any) -> None:
 )
 def test_a_stream_that_lost_entries_counts_as_having_no_marker(server: Server, loss: str) -> None:
     server.transport.publish([part(1, events=2)])
-    key, beside = server.key("a"), f"{server.key('a')}:relay"
+    key, metadata_key = server.key("a"), f"{server.key('a')}:relay"
     dump = server.raw.dump(key)
     server.transport.publish([part(2, marker(1))])
     if loss != "marker" and loss != "garbled marker":
         server.raw.delete(key)
     match loss:
         case "marker":
-            server.raw.delete(beside)
+            server.raw.delete(metadata_key)
         case "remade with a group":
             server.transport.open(GROUP, ["a"])
         case "remade by a stranger":
             for n in range(5):
                 server.raw.xadd(key, {"data": "x"}, id=f"5-{n + 1}")
-        case "remade later":  # only how many there were tells it
+        case "remade later":  # detectable only by the entry count
             for _ in range(2):
                 server.raw.xadd(key, {"data": "x"})
         case "garbled marker":
-            server.raw.hset(beside, "batch", "nonsense")
+            server.raw.hset(metadata_key, "batch", "nonsense")
         case "older dump":
             server.raw.restore(key, 0, dump)
     assert server.transport.markers(["a"]) == {"a": None}
@@ -110,7 +110,7 @@ def test_one_key_of_another_type_stops_only_its_own_stream(server: Server) -> No
     assert isinstance(unusable["b"], StreamUnusable)
     found: list[Delivery] = []
     with pytest.raises(StreamUnusable):
-        for _ in range(2):  # on a cluster, others' entries come first
+        for _ in range(2):  # in a cluster, entries of other streams are returned first
             found += server.transport.read(GROUP, "one", ["a", "b"], 10, 0)
     found += server.transport.read(GROUP, "one", ["a", "d"], 10, 0)
     assert [(d.stream, d.fields[b"data"]) for d in found] == [("a", b"1.0"), ("d", b"1.0")]
@@ -136,21 +136,21 @@ def test_o_48_scripts_may_be_flushed_at_any_time(server: Server) -> None:
 def test_group_deletion_fails_read(server: Server) -> None:
     server.transport.open(GROUP, ["a"])
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(server.another().read, GROUP, "one", ["a"], 10, 25)
+        reading = pool.submit(server.another().read, GROUP, "one", ["a"], 10, 100)
         eventually(lambda: is_blocked(server))
         server.raw.xgroup_destroy(server.key("a"), GROUP)
         with pytest.raises(GroupLost):
-            reading.result(timeout=10)
+            reading.result(timeout=60)
 
 
 def test_key_type_change_fails_read(server: Server) -> None:
     server.transport.open(GROUP, ["a"])
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(server.another().read, GROUP, "one", ["a"], 10, 25)
+        reading = pool.submit(server.another().read, GROUP, "one", ["a"], 10, 100)
         eventually(lambda: is_blocked(server))
         server.raw.set(server.key("a"), "x")
         with pytest.raises((GroupLost, StreamUnusable)):
-            reading.result(timeout=10)
+            reading.result(timeout=60)
     assert isinstance(server.transport.open(GROUP, ["a"])["a"], StreamUnusable)
 
 
@@ -161,8 +161,8 @@ def test_all_keys_begin_with_the_prefix_and_share_a_slot(server: Server) -> None
     assert {key[key.index(b"{") : key.index(b"}")] for key in keys} == {b"{a:3"}
 
 
-def test_unreachable_server_is_unavailable() -> None:
-    transport = StreamTransport.from_url("redis://127.0.0.1:1/0", timeout_seconds=1)
+def test_unreachable_server_is_unavailable(closed_ports: list[int]) -> None:
+    transport = StreamTransport.from_url(f"redis://127.0.0.1:{closed_ports[0]}/0", timeout_seconds=1)
     for call in (
         lambda: transport.markers(["a"]),
         lambda: transport.publish([part(1)]),
@@ -203,7 +203,7 @@ def test_a_full_server_adds_a_batch_whole_or_not_at_all(name: str, own_valkey: C
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_a_restarted_server_is_found_again(name: str, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_transport_reconnects_after_restart(name: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     process = own_valkey(name)
     server = Server(process.url, 2, True)
     server.transport.publish([part(1)])

@@ -9,19 +9,19 @@ import pytest
 from outbox.embedded import ValkeyServer
 from tests.support.cluster import Cluster
 from tests.support.queue_harness import BACKENDS
-from tests.support.transports import Queue, made
+from tests.support.transports import Queue, create_backend
 
 
 @pytest.fixture(params=BACKENDS)
 def backend(
     request: pytest.FixtureRequest, server_urls: Callable[[str], str], clusters: Callable[[str], Cluster]
 ) -> Iterator[Queue]:
-    found = made(request.param, server_urls, clusters)
+    found = create_backend(request.param, server_urls, clusters)
     yield found
     found.close()
 
 
 @pytest.fixture
-def own(own_valkey: Callable[..., ValkeyServer]) -> Callable[[str], Queue]:
-    """A server of this name that the test may do anything to."""
+def dedicated_backend(own_valkey: Callable[..., ValkeyServer]) -> Callable[[str], Queue]:
+    """Start a dedicated server by name, which the test may reconfigure."""
     return lambda name: Queue(own_valkey(name).url, 3, False)

@@ -63,7 +63,7 @@ def test_the_states_of_a_job(backend: Queue) -> None:
     assert (found.status, found.error, found.result) == ("completed", None, COMPLETED.result)
     assert b"data" not in found.fields
     transport.settle(MAIL, {later.id: COMPLETED})
-    assert transport.job("mail", later.id).status == "delayed", "what is outstanding is told by those who have it"
+    assert transport.job("mail", later.id).status == "delayed", "only the owner settles an outstanding job"
 
 
 def test_retained_job_ids_are_deduplicated(backend: Queue) -> None:
@@ -87,7 +87,7 @@ def test_retained_job_ids_are_deduplicated(backend: Queue) -> None:
 
 
 def test_republishing_skips_outstanding_jobs(backend: Queue) -> None:
-    """PostgreSQL is right: what it says is not done may have been undone with it."""
+    """PostgreSQL is authoritative: a restore may have undone a finished job's effects."""
     transport = backend.transport
     transport.open(GROUP, [MAIL])
     jobs = [job(), job(), job(), job(run_at=datetime.now(UTC) + timedelta(hours=1))]
@@ -165,7 +165,7 @@ def test_history_eviction_deletes_job_data(backend: Queue) -> None:
     assert (state.counts["completed"], state.counts["failed"]) == (5, 3)
 
 
-def test_lists_of_jobs_page_by_page(backend: Queue) -> None:
+def test_job_list_pagination(backend: Queue) -> None:
     transport = backend.transport
     kinds = [job(priority=p) for p in ("high", "normal", "low") for _ in range(4)]
     add(backend, *kinds)
@@ -198,20 +198,20 @@ def test_queue_summary(backend: Queue) -> None:
 
 def test_completion_events_are_published(backend: Queue) -> None:
     job_ids = add(backend, job(), job())
-    ear = backend._nodes()[0].pubsub(ignore_subscribe_messages=True)
-    ear.subscribe(f"{backend.key(MAIL)}:events")
+    subscriber = backend._nodes()[0].pubsub(ignore_subscribe_messages=True)
+    subscriber.subscribe(f"{backend.key(MAIL)}:events")
     eventually(lambda: any(client.pubsub_numsub(f"{backend.key(MAIL)}:events")[0][1] for client in backend._nodes()))
     backend.transport.ack(GROUP, take(backend), [COMPLETED, FAILED])
-    heard: list[str] = []
+    messages: list[str] = []
 
     def both() -> bool:
-        if message := ear.get_message(timeout=1):
-            heard.append(message["data"] if isinstance(message["data"], str) else message["data"].decode())
-        return len(heard) == 2
+        if message := subscriber.get_message(timeout=1):
+            messages.append(message["data"] if isinstance(message["data"], str) else message["data"].decode())
+        return len(messages) == 2
 
     eventually(both)
-    assert heard == [f"completed {job_ids[0]}", f"failed {job_ids[1]}"]
-    ear.close()
+    assert messages == [f"completed {job_ids[0]}", f"failed {job_ids[1]}"]
+    subscriber.close()
 
 
 @pytest.mark.parametrize("backend", [each for each in BACKENDS if each.values[0][0] == "queue"], indirect=True)
@@ -219,13 +219,13 @@ def test_a_queue_that_cannot_be_used_hides_no_other(backend: Queue, caplog: pyte
     add(backend, job())
     take(backend, process="dead")
     overdue(backend, *where_running(backend))
-    backend.transport.open(GROUP, ["queue/away"])
+    backend.transport.open(GROUP, ["queue/unavailable"])
     lists = ListTransport(PartlyUnavailableServer(backend.client()), backend.prefix)
     assert [state.queue for state in lists.queues()] == ["mail"]
-    assert "Redis: the node is away" in caplog.text
+    assert "Redis: node unavailable" in caplog.text
     assert lists.reclaim() == 1
     backend.raw.srem(f"{backend.prefix}queues", MAIL)
-    with pytest.raises(TransportUnavailable, match="the node is away"):
+    with pytest.raises(TransportUnavailable, match="node unavailable"):
         lists.queues()
 
 

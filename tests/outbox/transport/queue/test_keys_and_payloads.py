@@ -15,23 +15,23 @@ from tests.support.transports import SERVERS, Queue, label, marker
 from tests.support.waiting import eventually
 
 
-def test_o_90_names_with_separators_do_not_collide(own: Callable[[str], Queue]) -> None:
-    """Names like these are refused where they come from; here they would do no harm. Nor do prefixes, on one server."""
-    backend, begun = own(SERVERS[-1]), 1
+def test_o_90_names_with_separators_do_not_collide(dedicated_backend: Callable[[str], Queue]) -> None:
+    """Validation rejects such names, but their keys would not collide. Neither do different prefixes."""
+    backend, started = dedicated_backend(SERVERS[-1]), 1
     names = ["a", "a:processing", "a:delayed", "a:failed", "b{x}", " "]
     transports = {prefix: ListTransport(backend.client(), prefix) for prefix in ("t1", "t1:a", "")}
     expected: dict[str, dict[str, int]] = {prefix: {} for prefix in transports}
     for prefix, transport in transports.items():
         for name in names:
             assert transport.open(GROUP, [f"queue/{name}"]) == {}
-            expected[prefix][name] = begun = begun + 1
-            transport.publish([batch([job() for _ in range(begun)], stream=f"queue/{name}")])
+            expected[prefix][name] = started = started + 1
+            transport.publish([batch([job() for _ in range(started)], stream=f"queue/{name}")])
             assert len(transport.read(GROUP, "one", [f"queue/{name}"], 1, 0)) == 1
     for prefix, transport in transports.items():
         counted = {state.queue: (state.counts["ready"] + 1, state.counts["running"]) for state in transport.queues()}
         assert counted == {name: (number, 1) for name, number in expected[prefix].items()}
     keys = Counter(re.fullmatch(r"(t1|t1:a|)(?:queues|\{queue/.*)", key.decode())[1] for key in backend.raw.scan_iter())
-    for prefix, numbers in expected.items():  # its jobs, five keys of each queue, and one
+    for prefix, numbers in expected.items():  # the jobs, five keys per queue, and the registry
         assert keys[prefix] == sum(numbers.values()) + 5 * len(names) + 1
     backend.close()
 
@@ -45,7 +45,7 @@ def test_o_91_all_keys_of_a_queue_are_in_one_slot(backend: Queue) -> None:
 
 
 def test_o_68_o_69_payload_bytes_are_preserved(backend: Queue) -> None:
-    """Through delay, hand-back, take-over, and being ready again."""
+    """Payloads survive delay, release, claim and requeue."""
     payloads = [
         b'{"n":9007199254740993,"m":9223372036854775807,"d":0.1234567890123456789,"e":1E+3,"z":0.10}',
         b"\xff\xfe\x00\x80",

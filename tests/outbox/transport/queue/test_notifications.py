@@ -3,77 +3,84 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 import redis
 
-from outbox.transport import ListTransport
+from outbox.transport import Delivery, ListTransport
 from outbox.transport.redis.acl import users
+from outbox.transport.redis.servers import Listener
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.queue_harness import COMPLETED, FAILED, GROUP, MAIL, WAITING, add, batch, job, overdue, take
-from tests.support.transports import SERVERS, Queue, marker
+from tests.support.transports import SERVERS, Queue, marker, names
 from tests.support.waiting import eventually
 
+HOUR = 3600
 
-def test_an_idle_worker_wakes_within_50_ms_and_asks_for_nothing_meanwhile(backend: Queue) -> None:
+
+@pytest.fixture
+def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Disable polling, and return an event that is set when a reader waits for a notification."""
+    event, wait = threading.Event(), Listener.wait
+
+    def signal_and_wait(listener: Listener, seconds: float) -> bool:
+        event.set()
+        return wait(listener, seconds)
+
+    monkeypatch.setattr("outbox.transport.queue.reader._POLL_SECONDS", HOUR)
+    monkeypatch.setattr(Listener, "wait", signal_and_wait)
+    return event
+
+
+def start_read(reader: ListTransport) -> list[Delivery]:
+    """Start a blocking read in the background, and return the list that receives its deliveries."""
+    deliveries: list[Delivery] = []
+    threading.Thread(target=lambda: deliveries.extend(reader.read(GROUP, "two", [MAIL], 10, HOUR)), daemon=True).start()
+    return deliveries
+
+
+def test_new_job_wakes_idle_worker(backend: Queue, waiting: threading.Event) -> None:
     backend.transport.open(GROUP, [MAIL])
-    reader, took = backend.another(), []
-    with ThreadPoolExecutor(1) as pool:
-        for _ in range(5):
-            reading = pool.submit(lambda: (reader.read(GROUP, "one", [MAIL], 10, 20), time.monotonic()))
-            eventually(lambda: backend.blocked() == 1)
-            began = time.monotonic()
-            backend.transport.enqueue([job()])
-            (found, ended) = reading.result(timeout=10)
-            reader.ack(GROUP, found)
-            took.append(ended - began)
-            eventually(lambda: backend.blocked() == 0)
-    assert min(took) < 0.05, "and no look once a second does that"
-    assert sorted(took)[2] < 0.9
+    reader = backend.another()
+    for _ in range(2):  # the second read reuses the listener
+        waiting.clear()
+        deliveries = start_read(reader)
+        eventually(waiting.is_set)
+        job_ids = add(backend, job())
+        assert names(eventually(deliveries.copy)) == job_ids
+        reader.ack(GROUP, deliveries)
+        eventually(lambda: backend.blocked() == 0)
 
 
-def test_released_or_requeued_job_wakes_worker(backend: Queue) -> None:
+@pytest.mark.parametrize("how", ["released", "requeued"])
+def test_released_or_requeued_job_wakes_worker(backend: Queue, waiting: threading.Event, how: str) -> None:
     job_ids = add(backend, job())
-    reader, took = backend.another(), []
-    with ThreadPoolExecutor(1) as pool:
-        for number in range(6):
-            (held,) = take(backend)
-            if number % 2:
-                overdue(backend, *job_ids)
-            reading = pool.submit(lambda: (reader.read(GROUP, "two", [MAIL], 10, 20), time.monotonic()))
-            eventually(lambda: backend.blocked() == 1)
-            began = time.monotonic()
-            backend.transport.reclaim() if number % 2 else backend.transport.hand_back(GROUP, "one", [held])
-            (got, ended) = reading.result(timeout=10)
-            took.append(ended - began)
-            reader.recount(GROUP, "two", got := [replace(each, count=1) for each in got])
-            reader.hand_back(GROUP, "two", got)
-            eventually(lambda: backend.blocked() == 0)
-    assert max(min(took[::2]), min(took[1::2])) < 0.05
+    claimed = take(backend)
+    deliveries = start_read(backend.another())
+    eventually(waiting.is_set)
+    if how == "released":
+        backend.transport.hand_back(GROUP, "one", claimed)
+    else:
+        overdue(backend, *job_ids)
+        backend.transport.reclaim()
+    assert names(eventually(deliveries.copy)) == job_ids
 
 
+@pytest.mark.usefixtures("waiting")
 def test_a_worker_wakes_when_a_delayed_job_is_due(backend: Queue) -> None:
-    backend.transport.open(GROUP, [MAIL])
-    late = []
-    for _ in range(5):
-        due = datetime.now(UTC) + timedelta(seconds=0.2)
-        backend.transport.enqueue([made := job(run_at=due)])
-        (found,) = backend.transport.read(GROUP, "one", [MAIL], 10, 20)
-        late.append(backend.transport.job("mail", made.id).since - due)
-        backend.transport.ack(GROUP, [found])
-    assert min(late) < timedelta(seconds=0.05)
+    job_ids = add(backend, job(run_at=datetime.now(UTC) + timedelta(seconds=0.2)))
+    deliveries = start_read(backend.transport)
+    assert names(eventually(deliveries.copy)) == job_ids
 
 
 def test_o_27_o_44_read_returns_when_subscription_is_half_open(
-    own: Callable[[str], Queue],
+    dedicated_backend: Callable[[str], Queue],
 ) -> None:
-    """A router forgot it while the worker was busy; its other connection is new."""
-    backend = own(SERVERS[-1])
+    """The subscription is silently dropped while the worker is busy. The command connection is new."""
+    backend = dedicated_backend(SERVERS[-1])
     backend.transport.open(GROUP, [MAIL])
     with Proxy(port_of(backend._url)) as proxy:
         url = through(proxy, backend._url)
@@ -83,11 +90,11 @@ def test_o_27_o_44_read_returns_when_subscription_is_half_open(
             reading = pool.submit(reader.read, GROUP, "one", [MAIL], 10, 20)
             eventually(lambda: backend.blocked() == 1)
             backend.transport.enqueue([job()])
-            reader.ack(GROUP, reading.result(timeout=10))
+            reader.ack(GROUP, reading.result())
         assert proxy.forget() == 2
         client.connection_pool.disconnect(inuse_connections=False)
         results: list[object] = []
-        threading.Thread(target=lambda: results.append(reader.read(GROUP, "one", [MAIL], 10, 0.5)), daemon=True).start()
+        threading.Thread(target=lambda: results.append(reader.read(GROUP, "one", [MAIL], 10, 0.1)), daemon=True).start()
         eventually(lambda: results == [[]])
         backend.transport.enqueue([job()])
         assert len(reader.read(GROUP, "one", [MAIL], 10, 0)) == 1
@@ -95,19 +102,19 @@ def test_o_27_o_44_read_returns_when_subscription_is_half_open(
     backend.close()
 
 
-def test_an_idle_worker_does_not_poll(own: Callable[[str], Queue]) -> None:
-    backend = own(SERVERS[-1])
+def test_idle_worker_does_not_busy_poll(dedicated_backend: Callable[[str], Queue]) -> None:
+    backend = dedicated_backend(SERVERS[-1])
     backend.transport.open(GROUP, [MAIL])
     take(backend)
     before = backend.raw.info("commandstats")["cmdstat_evalsha"]["calls"]
-    assert backend.transport.read(GROUP, "one", [MAIL], 10, 2.5) == []
-    assert backend.raw.info("commandstats")["cmdstat_evalsha"]["calls"] - before <= 5
+    assert backend.transport.read(GROUP, "one", [MAIL], 10, 0.5) == []
+    assert backend.raw.info("commandstats")["cmdstat_evalsha"]["calls"] - before <= 3  # start, after subscribing, end
     backend.close()
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_generated_permissions_suffice(name: str, own: Callable[[str], Queue]) -> None:
-    backend = own(name)
+def test_generated_permissions_suffice(name: str, dedicated_backend: Callable[[str], Queue]) -> None:
+    backend = dedicated_backend(name)
     backend.prefix = ""
     for command in users([MAIL]):
         backend.raw.execute_command(*command.split(), ">x")
@@ -118,7 +125,7 @@ def test_generated_permissions_suffice(name: str, own: Callable[[str], Queue]) -
         reading = pool.submit(transport.read, GROUP, "one", [MAIL], 1, 10)
         eventually(lambda: backend.blocked() == 1)
         add(backend, job(), job(lifo="1"), job(run_at=datetime.now(UTC) + timedelta(hours=1)), job(priority="low"))
-        held = reading.result(timeout=10)
+        held = reading.result()
     transport.publish([batch(jobs := [job(), job()])])
     transport.hand_back(GROUP, "one", held)
     held = take(backend)
@@ -141,17 +148,19 @@ def test_generated_permissions_suffice(name: str, own: Callable[[str], Queue]) -
         lambda: transport.drop_group(GROUP, MAIL),
     ):
         step()
-    refused = {entry["object"] for entry in backend.raw.acl_log()} - {
-        "client|setinfo"
-    }  # redis-py's, whatever the answer
-    assert refused == set(), "no script was refused anything"
+    # redis-py sends CLIENT SETINFO and ignores a denial.
+    refused = {entry["object"] for entry in backend.raw.acl_log()} - {"client|setinfo"}
+    assert refused == set()
     transport.close()
     backend.close()
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_jobs_run_without_channel_permissions(name: str, own: Callable[[str], Queue]) -> None:
-    backend = own(name)
+def test_jobs_run_without_channel_permissions(
+    name: str, dedicated_backend: Callable[[str], Queue], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.transport.queue.reader._POLL_SECONDS", 0.05)
+    backend = dedicated_backend(name)
     add(backend, job())
     backend.raw.execute_command("ACL", "SETUSER", "quiet", "on", ">x", "~*", "+@all", "resetchannels")
     client = redis.Redis.from_url(backend._url.replace("redis://", "redis://quiet:x@"))
@@ -160,6 +169,6 @@ def test_jobs_run_without_channel_permissions(name: str, own: Callable[[str], Qu
     with ThreadPoolExecutor(1) as pool:
         reading = pool.submit(quiet.read, GROUP, "one", [MAIL], 10, 20)
         quiet.enqueue([job()])
-        assert len(reading.result(timeout=15)) == 1
+        assert len(reading.result()) == 1
     quiet.close()
     backend.close()

@@ -31,8 +31,10 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(name: str, own: Callable[[str], Queue]) -> None:
-    backend = own(name)
+def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(
+    name: str, dedicated_backend: Callable[[str], Queue]
+) -> None:
+    backend = dedicated_backend(name)
     transport, soon = backend.transport, datetime.now(UTC) + timedelta(seconds=0.1)
     ready = [job() for _ in range(500)]
     late = [job(run_at=soon) for _ in range(20)]
@@ -73,11 +75,10 @@ def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(name: str, o
 
 @pytest.mark.parametrize("end", [*KEYS, "job"])
 def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end: str) -> None:
-    """Jobs in every state, and each key deleted alone: workers continue, and after one relay check, and what it
-    publishes then, every job is done."""
+    """With jobs in every state, one key is deleted. All jobs finish after one relay check and republication."""
     transport = backend.transport
     jobs = [job(priority=p) for p in ("high", "normal", "low") for _ in range(4)]
-    later = timedelta(seconds=1 if end == "delayed" else 0.05)  # not before that key is deleted
+    later = timedelta(seconds=1 if end == "delayed" else 0.05)  # not due until the key is deleted
     jobs += [job(run_at=datetime.now(UTC) + later) for _ in range(3)]
     transport.open(GROUP, [MAIL])
     transport.publish([batch(jobs[:8]), batch(jobs[8:], 2, marker(1))])
@@ -98,7 +99,7 @@ def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end
         done.update(ids(found))
         return found
 
-    def relay_looks() -> bool:
+    def check_and_republish() -> bool:
         state = transport.inspect(MAIL)
         if state.marker == marker(2) and not state.missing:
             return False
@@ -107,13 +108,13 @@ def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end
         assert transport.publish([first, batch(jobs[8:], 2, marker(1))]) == [marker(1), marker(2)]
         return True
 
-    if end in ("completed", "failed"):  # histories; what they have is bounded no more, and nothing else
-        assert not relay_looks()
+    if end in ("completed", "failed"):  # losing a history only prevents the eviction of its jobs
+        assert not check_and_republish()
     work()
     repairs = 0
-    while relay_looks():
+    while check_and_republish():
         repairs += 1
-        assert repairs < 4, "each look is to mend it, and not for ever"
+        assert repairs < 4, "repair must converge"
         eventually(lambda: not work() and transport.queues()[0].counts["delayed"] == 0)
         overdue(backend, *where_running(backend), milliseconds=10**8)
     eventually(lambda: (work(), overdue(backend, *where_running(backend), milliseconds=10**8), len(done) >= 14)[2])
@@ -152,7 +153,7 @@ def test_a_key_of_another_type_is_named_and_loses_no_job(backend: Queue, end: st
         assert contents(backend) == before
         assert isinstance(transport.open(GROUP, [MAIL])[MAIL], StreamUnusable)
     else:
-        assert ids(take(backend)) == ids(jobs[1:]), "the others go on"
+        assert ids(take(backend)) == ids(jobs[1:]), "other queues continue"
         assert transport.inspect(MAIL).missing == 1
     backend.raw.delete(key)
     state = transport.inspect(MAIL)
@@ -173,7 +174,7 @@ def test_o_64_delayed_jobs_without_data_do_not_hold_up_good_ones(backend: Queue)
         assert backend.raw.delete(f"{backend.key(MAIL)}:job:{job_id}") == 1
     eventually(lambda: datetime.now(UTC) > due)
     done: list[str] = []
-    for _ in range(6):  # looks, the first of which may be by a clock that is a little behind ours
+    for _ in range(6):  # polls; the server's clock may lag slightly at the first
         found = take(backend, 10)
         backend.transport.ack(GROUP, found)
         done.extend(ids(found))
@@ -182,12 +183,12 @@ def test_o_64_delayed_jobs_without_data_do_not_hold_up_good_ones(backend: Queue)
     assert (state.counts["failed"], state.counts["delayed"], state.counts["ready"]) == (200, 0, 0)
     (failed, *_) = backend.transport.jobs("mail", "failed", 1)
     assert failed.error == "its data are lost"
-    assert backend.transport.inspect(MAIL).missing == 200, "so that the relay publishes again what is its own"
+    assert backend.transport.inspect(MAIL).missing == 200, "the relay must republish its jobs"
 
 
 @pytest.mark.parametrize("relayed", [False, True])
 def test_jobs_without_data_do_not_fill_the_histories(backend: Queue, relayed: bool) -> None:
-    """However they are found. Where no relay publishes, nobody would repair it: then they are not missing either."""
+    """Applies however the loss is detected. Without a relay to republish them, jobs are not reported missing."""
     small = ListTransport(backend.transport._servers, backend.prefix, kept=5)
     ready, late, taken = [[job() for _ in range(20)] for _ in range(3)]
     add(backend, *taken, *late)

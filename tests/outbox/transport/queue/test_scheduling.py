@@ -15,25 +15,23 @@ from tests.support.queue_harness import GROUP, MAIL, WAITING, add, batch, ids, j
 from tests.support.transports import Queue
 
 
-def test_o_13_of_eight_reclaimers_one_makes_each_job_ready(backend: Queue) -> None:
+def test_o_13_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> None:
     job_ids = add(backend, *[job() for _ in range(100)])
     take(backend, process="dead")
     transports = [backend.another() for _ in range(8)]
     overdue(backend, *job_ids, milliseconds=60_000)
-    assert backend.transport.reclaim() == 0, "its own workers come first: they take over what is overdue for one claim"
+    assert backend.transport.reclaim() == 0, "the queue's own workers may claim expired jobs first"
     overdue(backend, *job_ids, milliseconds=60_000)
     with ThreadPoolExecutor(8) as pool:
         assert sum(pool.map(lambda transport: transport.reclaim(), transports)) == 100
     assert set(where(backend).values()) == {"ready"}
-    assert ids(again := take(backend)) == job_ids, "the first ones first"
+    assert ids(again := take(backend)) == job_ids, "oldest first"
     assert {d.count for d in again} == {2}
 
 
 @pytest.mark.parametrize("claims", ["overdue", "lost"])
 def test_o_13_o_39_reclaim_requeues_at_most_128_jobs_per_queue(backend: Queue, claims: str) -> None:
-    """A server is busy with one script at a time. A worker goes on at once while there are more.
-    Lost claims come again so many
-    at a time, too."""
+    """Scripts block the server, so requeuing and claim recreation run in consecutive bounded batches."""
     transport, key = backend.transport, f"{backend.key(MAIL)}:claims"
     job_ids = add(backend, *[job() for _ in range(300)])
     take(backend, 300, process="dead")
@@ -83,7 +81,7 @@ def test_id_without_claim_is_reclaimed_unless_renewed(backend: Queue) -> None:
 
 
 def test_job_started_twice_is_delivered_only_by_claim(backend: Queue) -> None:
-    """They run it alone: it may be what ended its process."""
+    """The job may have crashed its process, so it must run in isolation."""
     (job_id,) = add(backend, job())
     (first,) = take(backend)
     overdue(backend, job_id)
@@ -103,7 +101,7 @@ def test_job_started_twice_is_delivered_only_by_claim(backend: Queue) -> None:
     where(backend)
 
 
-def test_first_in_first_out_and_last_in_on_request(backend: Queue) -> None:
+def test_fifo_by_default_and_lifo_on_request(backend: Queue) -> None:
     first, second, third, last, after = [job() for _ in range(3)] + [job(lifo="1"), job(lifo="1")]
     add(backend, first, second)
     add(backend, last, third)
@@ -112,20 +110,20 @@ def test_first_in_first_out_and_last_in_on_request(backend: Queue) -> None:
     assert ids(held) == ids([after, last, first, second, third])
     backend.transport.hand_back(GROUP, "one", held[1:4])
     add(backend, new := job())
-    assert ids(take(backend)) == ids([last, first, second, new]), "what is handed back comes first, as it was"
+    assert ids(take(backend)) == ids([last, first, second, new]), "released jobs keep their position"
 
 
-def test_by_priority(backend: Queue) -> None:
+def test_jobs_are_claimed_by_priority(backend: Queue) -> None:
     low, normal, high = job(priority="low"), job(), job(priority="high")
     add(backend, low, normal, high)
     assert ids(take(backend)) == ids([high, normal, low])
     odd = job(priority="urgent")
     add(backend, low := job(priority="low"), odd)
-    assert ids(take(backend)) == ids([odd, low]), "what is no priority is the normal one"
+    assert ids(take(backend)) == ids([odd, low]), "an invalid priority counts as normal"
 
 
 @pytest.mark.parametrize("at_once", [1, 5, 64])
-def test_of_16_jobs_one_is_low_and_four_are_normal_while_there_are_high_ones(backend: Queue, at_once: int) -> None:
+def test_priority_rotation_prevents_starvation(backend: Queue, at_once: int) -> None:
     kinds = {j_id: p for p in ("high", "normal", "low") for j_id in add(backend, *[job(priority=p) for _ in range(64)])}
     order: list[str] = []
     while len(order) < 64:
@@ -136,7 +134,7 @@ def test_of_16_jobs_one_is_low_and_four_are_normal_while_there_are_high_ones(bac
 
 
 def test_o_17_o_32_delayed_jobs_are_claimed_once_and_never_early(backend: Queue) -> None:
-    """By the server's clock; four producers at once, many jobs due in the same millisecond, and four workers."""
+    """Four producers and four workers, with many jobs due in the same millisecond of the server's clock."""
     due = [datetime.now(UTC) + timedelta(seconds=0.3 + 0.1 * n) for n in range(4)]
     backend.transport.open(GROUP, [MAIL])
     transports = [backend.another() for _ in range(4)]
@@ -151,9 +149,9 @@ def test_o_17_o_32_delayed_jobs_are_claimed_once_and_never_early(backend: Queue)
             transports[n].enqueue(jobs)  # the reply was lost
 
     def work(n: int) -> None:
-        end = time.monotonic() + 30
+        end = time.monotonic() + 60
         while len(done) < 500 and time.monotonic() < end:
-            found = transports[n].read(GROUP, f"w{n}", [MAIL], 7, 0.05 if n else 0)  # one asks all the time
+            found = transports[n].read(GROUP, f"w{n}", [MAIL], 7, 0.05 if n else 0)  # one worker polls continuously
             for delivery in found:
                 state = backend.transport.job("mail", uuid.UUID(ids([delivery])[0]))
                 assert state.since >= state.due_at
@@ -187,16 +185,16 @@ def test_o_71_equivalent_timestamps_have_same_due_time(backend: Queue, written: 
 )
 def test_o_71_every_calendar_day_is_parsed(backend: Queue, instant: str) -> None:
     backend.transport.open(GROUP, [MAIL])
-    backend.transport.publish([batch([made := job(runat=instant)])])
+    backend.transport.publish([batch([created := job(runat=instant)])])
     expected = datetime.fromisoformat(instant)
-    found = backend.transport.job("mail", made.id)
+    found = backend.transport.job("mail", created.id)
     assert timedelta(0) <= found.due_at - expected < timedelta(milliseconds=1)
     assert found.status == ("delayed" if expected > datetime.now(UTC) else "ready")
 
 
 @pytest.mark.parametrize("nonsense", ["", "tomorrow", "2099-01-01T00:00:00", "2099-01-01", "9" * 40])
 def test_o_71_invalid_timestamp_does_not_delay_job(backend: Queue, nonsense: str) -> None:
-    """Its consumer sees that it is malformed, and puts it aside."""
+    """The consumer dead-letters the malformed job."""
     (job_id,) = add(backend, job(runat=nonsense))
     (found,) = take(backend)
     assert (ids([found]), found.fields[b"runat"]) == ([job_id], nonsense.encode())
@@ -206,7 +204,7 @@ def test_o_33_a_job_of_next_month_has_no_ttl_and_is_done_once(backend: Queue) ->
     (job_id,) = add(backend, job(run_at=datetime.now(UTC) + timedelta(days=30)))
     (other,) = add(backend, job())
     backend.transport.ack(GROUP, take(backend), [WAITING])
-    where(backend)  # sees that no key has one
+    where(backend)  # also checks that no key has a TTL
     assert backend.transport.job("mail", uuid.UUID(other)).status == "waiting"
     backend.raw.zadd(f"{backend.key(MAIL)}:delayed", {job_id: 1}, xx=True)
     assert ids(take(backend)) == [job_id]
@@ -214,7 +212,7 @@ def test_o_33_a_job_of_next_month_has_no_ttl_and_is_done_once(backend: Queue) ->
 
 
 def test_o_39_unrenewed_job_is_requeued_within_two_claim_periods(backend: Queue) -> None:
-    """Its own workers have half a claim to come first; somebody looks four times in a claim, see `reclaim_when_due`."""
+    """The queue's own workers get half a claim period first; `reclaim_when_due` runs four times per period."""
     (job_id,) = add(backend, job())
     take(backend, process="dead")
     overdue(backend, job_id, milliseconds=89_000)
