@@ -1,1 +1,6 @@
-"""Side-by-side measurements: ours beside what one would write by hand, in one run, on servers of its own."""
+"""Comparative benchmarks, run on temporary servers.
+
+Each suite measures variants of one workload: this project, hand-written equivalents and other libraries. `measure`
+takes the measurements, `report` summarizes them, `publish` adds them to the documentation, and `guard` detects
+regressions. `behaviour` compares failure handling, and `peers` contains the adapter for each library.
+"""

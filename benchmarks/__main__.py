@@ -1,7 +1,7 @@
-"""``python -m benchmarks`` (``make bench``): ours beside what one would write by hand, and beside others, as a table and as JSON.
+"""Compare this project with hand-written code and other libraries (``make bench``).
 
-PostgreSQL and Valkey are started anew for each round, on loopback. The sides take turns; what counts is the median of the ratios, since
-figures of one machine at one time say little about another. Ctrl-C stops it: what has been measured until then is kept, and --resume goes on.
+Each round starts new PostgreSQL and Valkey servers on loopback and runs the variants in sequence. Compare the median
+ratios: absolute figures depend on the machine and its load. After Ctrl-C, --resume continues from the completed rounds.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import Bench, Turn
-from benchmarks.report import about, saved, summary, table, text, write
+from benchmarks.measure import Bench, Measurement
+from benchmarks.report import describe_environment, serialize, summary, table, text, write
 
-#: Modules beside this one; each has `run(bench)`, a round.
+#: Modules of this package. Each has a `run(bench)` function that measures one round.
 SUITES = ("limits", "relay", "consumer", "writer", "latency", "poison", "jobs", "outboxes", "growth")
-#: What takes minutes and installs nothing.
-SHORT = ("limits", "relay", "consumer", "writer", "latency", "poison")
+#: Suites that finish within minutes and install nothing.
+DEFAULT_SUITES = ("limits", "relay", "consumer", "writer", "latency", "poison")
 
 
 def main() -> int:
@@ -30,33 +30,37 @@ def main() -> int:
         prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "suites", nargs="*", metavar="SUITE", help=f"{', '.join(SUITES)}; default: {', '.join(SHORT)}; with --full: all"
+        "suites",
+        nargs="*",
+        metavar="SUITE",
+        help=f"{', '.join(SUITES)}; default: {', '.join(DEFAULT_SUITES)}; with --full: all",
     )
+    parser.add_argument("--full", action="store_true", help="run all suites, with the growth suite at full size")
     parser.add_argument(
-        "--full", action="store_true", help="all suites, and growth to the sizes of large installations"
+        "--events",
+        type=int,
+        default=100_000,
+        help="events for the fastest variants (default: 100,000); slower ones get proportionally fewer",
     )
-    parser.add_argument(
-        "--events", type=int, default=100_000,
-        help="how many the fastest sides get (default: 100,000); others take less in proportion",
-    )  # fmt: skip
-    parser.add_argument("--rounds", type=int, default=3, help="turns that each side takes (default: 3)")
-    parser.add_argument("--json", type=Path, default=Path("benchmarks/results.json"), help="where the figures go")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per variant (default: 3)")
+    parser.add_argument("--json", type=Path, default=Path("benchmarks/results.json"), help="output file")
     parser.add_argument(
         "--resume",
         action="store_true",
-        help="keep the whole rounds that the JSON file has, of this same code, and measure those that are missing",
+        help="measure only the rounds missing from the output file, which must come from the same code",
     )
     arguments = parser.parse_args()
     if unknown := set(arguments.suites) - set(SUITES):
-        parser.error(f"no suite {', '.join(sorted(unknown))}; there are {', '.join(SUITES)}")
-    names = arguments.suites or [name for name in SUITES if arguments.full or name in SHORT]
+        parser.error(f"unknown suite {', '.join(sorted(unknown))}; choose from {', '.join(SUITES)}")
+    names = arguments.suites or [name for name in SUITES if arguments.full or name in DEFAULT_SUITES]
     results: dict[str, Any] = {}
     if arguments.resume and arguments.json.exists():
         results = json.loads(arguments.json.read_text())
         for name, suite in results["suites"].items():
             if name in names and (suite["events"], suite.get("full")) != (arguments.events, arguments.full):
                 parser.error(
-                    f"{arguments.json} has {name} of an older version or with other --events or --full; without --resume it begins anew"
+                    f"{arguments.json} has {name} results from an older version or with different --events or --full; "
+                    "omit --resume to start again"
                 )
     failed = []
     try:
@@ -64,37 +68,38 @@ def main() -> int:
             if not _measure(name, results, arguments):
                 failed.append(name)
     except KeyboardInterrupt:
-        print("stopped", file=sys.stderr)
-        failed.append("the rest, since it was stopped")
+        print("interrupted", file=sys.stderr)
+        failed.append("the remaining suites (interrupted)")
     for name, suite in results.get("suites", {}).items():
         print(f"\n{name}\n{text(table(suite['sides']))}")
-    print(f"\nCPU, WAL and dead rows are for an event. All figures are in {arguments.json}.")
+    print(f"\nCPU, WAL and dead rows are per event. All figures are in {arguments.json}.")
     if failed:
         print(f"Not measured: {', '.join(failed)}.")
     return 1 if failed else 0
 
 
 def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) -> bool:
-    """All rounds of a suite, into the results and the file after each; says whether they came to their end."""
+    """Run a suite's missing rounds, saving the results after each. Return whether all succeeded."""
     suite = importlib.import_module(f"benchmarks.{name}")
-    whole = results.get("suites", {}).get(name, {}).get("turns", [])
-    rounds = [[Turn(**turn) for turn in turns] for turns in whole]
+    completed = results.get("suites", {}).get(name, {}).get("measurements", [])
+    rounds = [[Measurement(**measurement) for measurement in measurements] for measurements in completed]
     for number in range(len(rounds), arguments.rounds):
         print(
             f"{time.strftime('%H:%M:%S')} {name}, round {number + 1} of {arguments.rounds}", file=sys.stderr, flush=True
         )
-        needs = getattr(suite, "POSTGRES_SETTINGS", None)
-        with Bench.on_new_servers(arguments.events, full=arguments.full, round=number, postgres=needs) as bench:
-            now = about(bench)
-            if arguments.resume and results and {name: results.get(name) for name in now} != now:
+        settings = getattr(suite, "POSTGRES_SETTINGS", None)
+        with Bench.on_new_servers(arguments.events, full=arguments.full, round=number, postgres=settings) as bench:
+            environment = describe_environment(bench)
+            if arguments.resume and results and {name: results.get(name) for name in environment} != environment:
                 sys.exit(
-                    f"{arguments.json} was measured on another machine or with other versions: without --resume it begins anew"
+                    f"{arguments.json} was measured on another machine or with other versions; "
+                    "omit --resume to start again"
                 )
-            results.update(now | {"suites": results.get("suites", {})})
-            rounds.append(bench.turns)
+            results.update(environment | {"suites": results.get("suites", {})})
+            rounds.append(bench.measurements)
             try:
                 suite.run(bench)
-                whole = [*whole, [saved(turn) for turn in bench.turns]]
+                completed = [*completed, [serialize(measurement) for measurement in bench.measurements]]
             except Exception:
                 traceback.print_exc()
                 return False
@@ -106,7 +111,7 @@ def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) 
                         "full": arguments.full,
                         "rounds": len(rounds),
                         "sides": summary(rounds),
-                        "turns": whole,
+                        "measurements": completed,
                     }
                     write(arguments.json, results)
     return True

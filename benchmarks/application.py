@@ -1,7 +1,7 @@
 """An application process that transfers money between the wallets that a consumer is crediting.
 
-Each transfer locks two wallets in numeric order, so it cannot deadlock with a transaction that locks only one. Transfers
-run one at a time: a long lock wait is a single sample and may fall above p99, so the maximum is reported too.
+Each transfer locks two wallets in numeric order, so it cannot deadlock with a transaction that locks only one.
+Transfers run one at a time: a long lock wait is a single sample and may fall above p99, so the maximum is reported too.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ def transferring(url: str, results: dict[str, Any]) -> Iterator[None]:
 
 def main(url: str) -> None:
     """Transfer until standard input closes, then print the results as JSON."""
-    pick, deadlocks = random.Random(1), 0
+    rng, deadlocks = random.Random(1), 0
     durations_ms: list[float] = []
     with psycopg.connect(url, autocommit=True) as db:
         print("ready", flush=True)
         while not select.select([sys.stdin], [], [], _INTERVAL_SECONDS)[0] or not durations_ms:
-            first, second = sorted(pick.sample(range(WALLETS), 2))
+            first, second = sorted(rng.sample(range(WALLETS), 2))
             started = time.perf_counter()
             try:
                 with db.transaction():

@@ -1,7 +1,8 @@
-"""Consumer throughput: our worker against hand-written loops with the same handler.
+"""Consumer throughput: the worker compared with hand-written loops that use the same handler.
 
-The baseline uses SQLAlchemy with one transaction and one XACK per event. The first rows have a handler of one UPDATE, and
-include psycopg loops with one transaction per event and per 500 events. Three groups follow, each with its own baseline:
+The baseline uses SQLAlchemy with one transaction and one XACK per event. The first rows have a handler of one UPDATE,
+and include psycopg loops with one transaction per event and per 500 events. Three groups follow, each with its own
+baseline:
 
 * an ORM handler that locks, loads and changes a row;
 * 1 ms added to each round trip to PostgreSQL (`benchmarks.delay_proxy`);
@@ -47,9 +48,9 @@ _LEDGER_RAW = (
 )
 _LEDGER = text(_LEDGER_RAW.replace("%s", ":id"))
 _GROUP = "by-hand"
-#: At least so many are done before the clock runs: connections are made then, and statements compiled.
-_WARM = 50
-#: Longest measurement beside a backlog; several times PostgreSQL's deadlock_timeout of 1 s.
+#: Minimum number of warm-up events, which open connections and compile statements before timing starts.
+_WARMUP_EVENTS = 50
+#: Longest measurement of a concurrent application; several times PostgreSQL's deadlock_timeout of 1 s.
 _BACKLOG_SECONDS = 3.0
 
 Handler = Callable[[Envelope, Session], Execute | None]
@@ -75,7 +76,7 @@ def credit(event: Envelope, session: Session) -> None:
     session.execute(_CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
 
 
-def credit_left(event: Envelope, session: Session) -> Execute:
+def credit_deferred(event: Envelope, session: Session) -> Execute:
     return Execute(_CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
 
 
@@ -91,74 +92,79 @@ def run(bench: Bench) -> None:
     """Measure one round of all rows."""
     run_guarded(bench)
     events = max(100, bench.events // 100)
-    for name, role, count in bench.order([("by hand", "baseline", events), ("worker", "", 2 * events)]):
+    for name, role, count in bench.order([("hand-written", "baseline", events), ("worker", "", 2 * events)]):
         with (
             _backlog(bench, bench.postgres, role, credit_orm, count) as consume,
-            bench.turn(f"ORM handler: {name}", role=role, table="wallet") as turn,
+            bench.measure(f"ORM handler: {name}", role=role, table="wallet") as measurement,
         ):
-            while turn.events < count:
-                turn.events += consume()
+            while measurement.events < count:
+                measurement.events += consume()
     _with_network_delay(bench)
-    _beside_application(bench)
+    _with_application(bench)
 
 
 def run_guarded(bench: Bench) -> None:
-    """Create the tables and measure the rows that `benchmarks.guard` checks. Slower sides get fewer events."""
+    """Create the tables and measure the rows that `benchmarks.guard` checks. Slower variants get fewer events."""
     gc.collect()
-    tune_gc()  # as all commands of ours do at their start; here for every side
-    some = max(1000, bench.events // 5)
+    tune_gc()  # the CLI does this at startup; here it applies to every variant
+    base_count = max(1000, bench.events // 5)
     schema.upgrade(bench.postgres, "consumer")
     with psycopg.connect(bench.postgres, autocommit=True) as db, redis.Redis.from_url(bench.valkey) as client:
         db.execute("CREATE TABLE wallet (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")
         db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
         db.execute("VACUUM ANALYZE wallet")
-        sides = {
-            "by-hand": some // 10, "by-hand-raw": some // 10, "by-hand-pages": some // 2,
-            "session": some // 2, "left": some // 2, "raw": some // 2, "batch": 5 * some,
-        }  # fmt: skip
-        for stream, count in sides.items():
+        variants = {
+            "by-hand": base_count // 10,
+            "by-hand-raw": base_count // 10,
+            "by-hand-pages": base_count // 2,
+            "session": base_count // 2,
+            "left": base_count // 2,
+            "raw": base_count // 2,
+            "batch": 5 * base_count,
+        }
+        for stream, count in variants.items():
             _fill(client, stream, count)
-        for stream in bench.order([*sides]):
-            (_by_hand if stream.startswith("by-hand") else _worker)(bench, stream, sides[stream])
-        done = sum(sides.values())
-        assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * done, "money was lost or made"
-        batches = next(turn for turn in bench.turns if "per batch" in turn.what)
+        for stream in bench.order([*variants]):
+            (_hand_written if stream.startswith("by-hand") else _worker)(bench, stream, variants[stream])
+        done = sum(variants.values())
+        assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * done, "balances do not match the events"
+        batches = next(measurement for measurement in bench.measurements if "per batch" in measurement.label)
         batches.details["ledger_bytes"] = round(size(db, "processed_messages") / done)
 
 
 def _with_network_delay(bench: Bench) -> None:
     events = max(50, bench.events // 500)
-    sides: list[tuple[str, str, Handler, int]] = [
-        ("by hand", "baseline", credit, events),
+    variants: list[tuple[str, str, Handler, int]] = [
+        ("hand-written", "baseline", credit, events),
         ("worker, Session handler", "", credit, 2 * events),
-        ("worker, Execute", "", credit_left, 10 * events),
+        ("worker, Execute", "", credit_deferred, 10 * events),
     ]
     with delay_proxy.delayed(bench.postgres, seconds=0.001) as (url, pid):
         bench.excluded.append(pid)
         round_trip_ms = delay_proxy.round_trip_ms(url)
-        for name, role, handler, count in bench.order(sides):
+        for name, role, handler, count in bench.order(variants):
             with (
                 _backlog(bench, url, role, handler, count) as consume,
-                bench.turn(
+                bench.measure(
                     f"1 ms network delay: {name}", role=role, table="wallet", round_trip_ms=round_trip_ms
-                ) as turn,
+                ) as measurement,
             ):
-                while turn.events < count:
-                    turn.events += consume()
+                while measurement.events < count:
+                    measurement.events += consume()
 
 
-def _beside_application(bench: Bench) -> None:
+def _with_application(bench: Bench) -> None:
     events = max(500, bench.events // 5)
-    for name, role in bench.order([("by hand", "baseline"), ("worker", "")]):
+    for name, role in bench.order([("hand-written", "baseline"), ("worker", "")]):
         with (
             _backlog(bench, bench.postgres, role, credit, events, application.WALLETS) as consume,
-            bench.turn(f"application beside a backlog: {name}", role=role) as turn,
-            application.transferring(bench.postgres, turn.details),
+            bench.measure(f"concurrent application: {name}", role=role) as measurement,
+            application.transferring(bench.postgres, measurement.details),
         ):
             started = time.perf_counter()
-            while turn.events < events and turn.seconds < _BACKLOG_SECONDS:
-                turn.events += consume()
-                turn.seconds = time.perf_counter() - started
+            while measurement.events < events and measurement.seconds < _BACKLOG_SECONDS:
+                measurement.events += consume()
+                measurement.seconds = time.perf_counter() - started
 
 
 @contextmanager
@@ -169,13 +175,13 @@ def _backlog(
 
     Yields a function that consumes one batch and returns its size. Balances are checked against the ledger on exit.
     """
-    topic = f"backlog-{len(bench.turns)}"
+    topic = f"backlog-{len(bench.measurements)}"
     start = _session_loop if role == "baseline" else _session_worker
     with redis.Redis.from_url(bench.valkey) as client:
-        _fill(client, topic, _WARM, wallets)
+        _fill(client, topic, _WARMUP_EVENTS, wallets)
         with start(url, bench.valkey, topic, handler) as consume:
             warm = 0
-            while warm < _WARM:
+            while warm < _WARMUP_EVENTS:
                 warm += consume()
             _fill(client, topic, events, wallets)
             yield consume
@@ -231,14 +237,17 @@ def _fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> 
                 pipeline.xadd(
                     f"{{{topic}}}",
                     {
-                        "data": b'{"amount_halala":5000,"note":"' + b"x" * 160 + b'"}', "id": str(event_id),
-                        "type": "payment.received", "subject": f"wallet-{n % wallets}", "version": n,
+                        "data": b'{"amount_halala":5000,"note":"' + b"x" * 160 + b'"}',
+                        "id": str(event_id),
+                        "type": "payment.received",
+                        "subject": f"wallet-{n % wallets}",
+                        "version": n,
                     },
-                )  # fmt: skip
+                )
             pipeline.execute()
 
 
-def _by_hand(bench: Bench, topic: str, events: int) -> None:
+def _hand_written(bench: Bench, topic: str, events: int) -> None:
     stream, group = f"{{{topic}}}", _GROUP
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(bench.postgres))
     with redis.Redis.from_url(bench.valkey) as client, psycopg.connect(bench.postgres) as connection:
@@ -258,45 +267,45 @@ def _by_hand(bench: Bench, topic: str, events: int) -> None:
                         credit_raw(event, connection)
             client.xack(stream, group, *(receipt for receipt, _ in entries))
 
-        what, role, handle = {
-            "by-hand": ("by hand: one transaction and one XACK per event, same handler", "baseline", with_session),
-            "by-hand-raw": ("by hand: the same with psycopg", "peer", with_psycopg),
-            "by-hand-pages": ("by hand: psycopg, 500 events per transaction", "peer", page),
+        label, role, handle = {
+            "by-hand": ("hand-written: one transaction and one XACK per event, same handler", "baseline", with_session),
+            "by-hand-raw": ("hand-written: psycopg, one transaction and one XACK per event", "peer", with_psycopg),
+            "by-hand-pages": ("hand-written: psycopg, 500 events per transaction", "peer", page),
         }[topic]
 
-        def handled(count: int) -> int:
+        def consume(count: int) -> int:
             entries = _read(client, topic, count)
             handle(entries)
             return len(entries)
 
         client.xgroup_create(stream, group, "0")
-        warm = handled(_WARM)
-        with bench.turn(what, role=role, table="wallet") as turn:
-            while turn.events < events - warm:
-                turn.events += handled(500)
+        warm = consume(_WARMUP_EVENTS)
+        with bench.measure(label, role=role, table="wallet") as measurement:
+            while measurement.events < events - warm:
+                measurement.events += consume(500)
     engine.dispose()
 
 
 def _worker(bench: Bench, topic: str, events: int) -> None:
     consumer = Consumer(topic, topics=[topic])
     if topic == "batch":
-        what = "worker, batch handler (one statement per batch)"
+        label = "worker, batch handler (one statement per batch)"
         consumer.on_batch("payment.received", raw=True)(credit_many)
     elif topic == "left":
-        what = "worker, plain handler that returns its statement"
-        consumer.on("payment.received")(credit_left)
+        label = "worker, plain handler (returns Execute)"
+        consumer.on("payment.received")(credit_deferred)
     elif topic == "raw":
-        what = "worker, plain handler (psycopg connection)"
+        label = "worker, plain handler (psycopg connection)"
         consumer.on("payment.received", raw=True)(credit_raw)
     else:
-        what = "worker, plain handler (SQLAlchemy Session)"
+        label = "worker, plain handler (SQLAlchemy Session)"
         consumer.on("payment.received")(credit)
-    settings = ConsumerSettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # text is taken
+    settings = ConsumerSettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # strings are accepted
     worker = Worker(consumer, settings)
     warm = 0
-    while warm < _WARM:
+    while warm < _WARMUP_EVENTS:
         warm += sum(worker.run_once().values())
-    with bench.turn(what, table="wallet") as turn:
-        while turn.events < events - warm:
-            turn.events += sum(worker.run_once().values())
+    with bench.measure(label, table="wallet") as measurement:
+        while measurement.events < events - warm:
+            measurement.events += sum(worker.run_once().values())
     worker.close()

@@ -1,7 +1,8 @@
 """A TCP proxy that adds latency to PostgreSQL connections without limiting their throughput.
 
-It runs in its own process, so it does not compete with the measured code for the GIL. The whole round-trip delay is applied
-to requests, because each timer adds its own overshoot. Pipelined requests are delayed concurrently, as on a network.
+It runs in its own process, so it does not compete with the measured code for the GIL. The whole round-trip delay is
+applied to requests, because each timer adds its own overshoot. Pipelined requests are delayed concurrently, as on a
+network.
 """
 
 from __future__ import annotations

@@ -1,31 +1,31 @@
-"""Jobs: the same one (an UPDATE of a wallet in PostgreSQL and its commit) done by ours and by other libraries, on Redis and in PostgreSQL.
+"""Job throughput compared with other Redis and PostgreSQL job queues. Each job updates one wallet and commits.
 
-Each library runs as its own documentation has it for short jobs, with nothing logged below warnings; where that leaves a choice, with
-what was fastest here:
+Each library follows its documentation's advice for short jobs and logs only warnings and errors. Where the advice
+leaves a choice, the fastest measured option is used:
 
-* RQ: ``rq worker-pool``. A worker forks for each job by default; the notes on performance name SimpleWorker for trusted jobs of a few
-  milliseconds, where the fork is the bottleneck. Both. A worker does one job at a time and how many there should be is not said: two a core,
-  a fifth faster than one.
-* Celery: the prefork pool, recommended for most uses, with a process a core, the default. Once acknowledged before the job runs, the
-  default, and once afterwards (``task_acks_late``), as all others do. 64 messages fetched ahead, which the guide to optimizing names for
-  short jobs, instead of 4 made no difference.
-* dramatiq: a process a core with eight threads each, both defaults.
-* taskiq: a process a core, ``RedisStreamBroker``, which its documentation names for acknowledgements, jobs as coroutines on uvloop with a
-  pool of eight connections: a quarter faster than plain functions in its threads. Acknowledged when the job is done, the default.
-* PgQueuer keeps its queue in PostgreSQL: a process a core, asyncpg on uvloop, and what its page on performance says: its autovacuum settings,
-  a connection for the manager, a pool for the jobs, and for short ones a larger batch: 100. Its tables stay durable, the default. And as it
-  comes: one process, batches of ten.
-* Procrastinate, in PostgreSQL, too: a process a core, jobs as coroutines, eight at a time. And as it comes: one process, one job at a time.
+* RQ: ``rq worker-pool``, with the default worker, which forks per job, and with SimpleWorker, which its performance
+  notes recommend for short trusted jobs. A worker runs one job at a time; two per core are 20% faster than one.
+* Celery: the recommended prefork pool with the default of one process per core. Measured with early acknowledgement
+  (the default) and with ``task_acks_late``, which matches the other libraries. Prefetching 64 messages instead of 4, as
+  its optimization guide suggests, makes no difference.
+* dramatiq: the defaults of one process per core and eight threads per process.
+* taskiq: one process per core and ``RedisStreamBroker``, which by default acknowledges after the job. Jobs are
+  coroutines on uvloop with a pool of eight connections, which is 25% faster than functions in its thread pool.
+* PgQueuer (PostgreSQL): asyncpg on uvloop, durable tables and, per its performance guide, its autovacuum settings, a
+  connection for the manager and a pool for jobs. Defaults: one process, batches of 10. Tuned: one process per core,
+  batches of 100.
+* Procrastinate (PostgreSQL): jobs are coroutines. Defaults: one process, concurrency 1. Tuned: one process per core,
+  concurrency 8.
 
-Where a library comes twice, both times have the same tables, also what its page says about autovacuum.
+Both variants of a library use the same tables and autovacuum settings.
 
-Each process or thread keeps its psycopg connection, in autocommit: one round trip a job. (RQ's default worker cannot: a process a job.) Ours
-does jobs in batches, a transaction each, and writes a ledger, so that a job is done once though its worker is killed; the others do such a
-job again, or lose it (Celery's default).
+The other libraries reuse autocommit connections, so a job costs one round trip; RQ's forking worker has to reconnect
+per job. This project runs each batch of jobs in one transaction and writes a ledger, so a job takes effect once even if
+its worker is killed. The others repeat such a job or, with Celery's defaults, lose it.
 
-The clock runs from the first to the last job done, by PostgreSQL's: workers have been started and have done some jobs; while all are
-enqueued, those that they take first wait for a lock on the wallets. (A SIGSTOP instead would cost taskiq jobs: what is sent to a worker that
-sleeps longer than its client waits is pending for ten minutes.) CPU time is that of the workers and both servers in between. Linux only (/proc).
+Time runs from the first completed job to the last, by PostgreSQL's clock. Workers are warmed up, then blocked by a lock
+on the wallets while the jobs are enqueued. (With SIGSTOP, taskiq jobs sent to a worker whose client times out would
+stay pending for ten minutes.) CPU time covers the workers and both servers. Requires Linux (/proc).
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from typing import Any
 
 import psycopg
 
-from benchmarks.measure import Bench, Turn, value
+from benchmarks.measure import Bench, Measurement, value
 from benchmarks.peers.environments import Library, Unavailable, running
-from benchmarks.peers.wallet import AMOUNT, WALLETS, make, wrong
+from benchmarks.peers.wallet import AMOUNT, WALLETS, discrepancies, reset_wallets
 from outbox.postgres import schema
 
 _CORES = len(os.sched_getaffinity(0))
@@ -52,18 +52,18 @@ _DRAMATIQ = ("dramatiq[redis]==2.2.1", *_DRIVERS)
 _TASKIQ = ("taskiq[uv]==0.13.0", "taskiq-redis==1.2.4", "psycopg-pool==3.3.3", *_DRIVERS)
 _PGQUEUER = ("pgqueuer[asyncpg]==1.6.0", "typer==0.24.0", "asyncpg==0.32.0", "uvloop==0.24.0", *_DRIVERS)
 _PROCRASTINATE = ("procrastinate==3.10.0", "psycopg-pool==3.3.3", *_DRIVERS)
-_WARM = 200
-#: Nothing more is expected of a library that has done no job for so long.
-_STILL_SECONDS = 30.0
-_LATE_SECONDS = 1.0
+_WARMUP_EVENTS = 200
+#: A library that completes no job for this long is considered stalled.
+_STALL_SECONDS = 30.0
+_SETTLE_SECONDS = 1.0
 
 
 @dataclass(frozen=True, eq=False)
-class Side:
-    """Who does jobs.
+class Variant:
+    """A job library in one configuration.
 
-    `module` is of `benchmarks.peers`, `command` that of its worker, `packages` what is installed for it (nothing for ours), `count` how many jobs
-    take 5 to 10 seconds on two cores.
+    `module` is its adapter in `benchmarks.peers`, `packages` are its requirements, and `command` starts its workers.
+    `count` is a number of jobs that takes 5 to 10 seconds on two cores.
     """
 
     name: str
@@ -74,10 +74,13 @@ class Side:
     environment: dict[str, str] = field(default_factory=dict)
 
 
-OURS = Side(
-    "consumer run, a queue", "with_ours", (),
-    f"python3 -m consumer run benchmarks.peers.with_ours:jobs --processes {_CORES} --log-level warning", 60_000,
-)  # fmt: skip
+OURS = Variant(
+    "outbox-consumer",
+    "with_ours",
+    (),
+    f"python3 -m consumer run benchmarks.peers.with_ours:jobs --processes {_CORES} --log-level warning",
+    60_000,
+)
 _POOL = f"rq worker-pool jobs --num-workers {2 * _CORES} --logging-level WARNING"
 _PREFORK = f"celery -A benchmarks.peers.with_celery worker --pool prefork --concurrency {_CORES} --loglevel WARNING"
 _PGQ = "pgq run --log-level WARNING"
@@ -85,91 +88,119 @@ _WORKER = "procrastinate --app benchmarks.peers.with_procrastinate.app worker"
 
 
 def _on_each_core(worker: str) -> str:
-    """As many of them, which end with the shell."""
+    """Return a shell command that runs one worker per core and forwards SIGTERM to them."""
     return f"""sh -c 'trap "trap - TERM; kill 0" TERM; {f"{worker} & " * _CORES} wait'"""
 
 
 PEERS = (
-    Side("RQ, default worker (fork a job)", "with_rq", _RQ, f"{_POOL} --worker-class benchmarks.peers.with_rq.Worker", 500),
-    Side("RQ, SimpleWorker", "with_rq", _RQ, f"{_POOL} --worker-class benchmarks.peers.with_rq.SimpleWorker", 3500),
-    Side("Celery, defaults", "with_celery", _CELERY, _PREFORK, 5000),
-    Side(
-        "Celery, acks late", "with_celery", _CELERY, _PREFORK, 5000, {"ACKS_LATE": "1"},
+    Variant(
+        "RQ, default worker (fork per job)",
+        "with_rq",
+        _RQ,
+        f"{_POOL} --worker-class benchmarks.peers.with_rq.Worker",
+        500,
     ),
-    Side(
-        "dramatiq", "with_dramatiq", _DRAMATIQ,
-        f"dramatiq benchmarks.peers.with_dramatiq --processes {_CORES} --threads 8 --skip-logging", 18_000,
+    Variant("RQ, SimpleWorker", "with_rq", _RQ, f"{_POOL} --worker-class benchmarks.peers.with_rq.SimpleWorker", 3500),
+    Variant("Celery, defaults", "with_celery", _CELERY, _PREFORK, 5000),
+    Variant(
+        "Celery, acks late",
+        "with_celery",
+        _CELERY,
+        _PREFORK,
+        5000,
+        {"ACKS_LATE": "1"},
     ),
-    Side(
-        "taskiq, RedisStreamBroker", "with_taskiq", _TASKIQ,
-        f"taskiq worker benchmarks.peers.with_taskiq:broker --workers {_CORES} --log-level WARNING", 17_000,
+    Variant(
+        "dramatiq",
+        "with_dramatiq",
+        _DRAMATIQ,
+        f"dramatiq benchmarks.peers.with_dramatiq --processes {_CORES} --threads 8 --skip-logging",
+        18_000,
     ),
-    Side("PgQueuer, defaults", "with_pgqueuer", _PGQUEUER, f"{_PGQ} benchmarks.peers.with_pgqueuer:worker", 10_000),
-    Side(
-        "PgQueuer, tuned", "with_pgqueuer", _PGQUEUER,
-        _on_each_core(f"{_PGQ} --batch-size 100 benchmarks.peers.with_pgqueuer:worker"), 15_000,
+    Variant(
+        "taskiq, RedisStreamBroker",
+        "with_taskiq",
+        _TASKIQ,
+        f"taskiq worker benchmarks.peers.with_taskiq:broker --workers {_CORES} --log-level WARNING",
+        17_000,
     ),
-    Side("Procrastinate, defaults", "with_procrastinate", _PROCRASTINATE, _WORKER, 1500),
-    Side(
-        "Procrastinate, tuned", "with_procrastinate", _PROCRASTINATE, _on_each_core(f"{_WORKER} --concurrency 8"), 3000,
+    Variant("PgQueuer, defaults", "with_pgqueuer", _PGQUEUER, f"{_PGQ} benchmarks.peers.with_pgqueuer:worker", 10_000),
+    Variant(
+        "PgQueuer, tuned",
+        "with_pgqueuer",
+        _PGQUEUER,
+        _on_each_core(f"{_PGQ} --batch-size 100 benchmarks.peers.with_pgqueuer:worker"),
+        15_000,
     ),
-)  # fmt: skip
+    Variant("Procrastinate, defaults", "with_procrastinate", _PROCRASTINATE, _WORKER, 1500),
+    Variant(
+        "Procrastinate, tuned",
+        "with_procrastinate",
+        _PROCRASTINATE,
+        _on_each_core(f"{_WORKER} --concurrency 8"),
+        3000,
+    ),
+)
 
 
-def run(bench: Bench, sides: Sequence[Side] = (OURS, *PEERS)) -> None:
-    """All sides' turns; the fastest peer is the baseline.
+def run(bench: Bench, variants: Sequence[Variant] = (OURS, *PEERS)) -> None:
+    """Measure one round. The fastest other library is the baseline.
 
     Raises:
-        AssertionError: ours lost a job or did one twice.
+        AssertionError: This project lost or duplicated a job.
     """
     schema.upgrade(bench.postgres, "consumer")
     peers = []
     with psycopg.connect(bench.postgres, autocommit=True) as db:
-        for side in bench.order(sides):
+        for variant in bench.order(variants):
             try:
-                turn = _turn(bench, side, db, max(WALLETS // 10, side.count * bench.events // 100_000))
+                measurement = _measure(bench, variant, db, max(WALLETS // 10, variant.count * bench.events // 100_000))
             except Unavailable as error:
-                if side is OURS:
+                if variant is OURS:
                     raise
-                with bench.turn(side.name, role="peer") as turn:
-                    turn.note = str(error)
-            assert side is not OURS or not turn.note, turn.note
-            peers += [turn] * (side is not OURS)
-    max(peers, key=lambda turn: (not turn.note, turn.rate)).role = "baseline"
+                with bench.measure(variant.name, role="peer") as measurement:
+                    measurement.note = str(error)
+            assert variant is not OURS or not measurement.note, measurement.note
+            peers += [measurement] * (variant is not OURS)
+    max(peers, key=lambda measurement: (not measurement.note, measurement.rate)).role = "baseline"
 
 
-def _turn(bench: Bench, side: Side, db: psycopg.Connection[Any], count: int) -> Turn:
-    library = Library(side.module, side.packages)
-    environment = library.environment(bench.postgres, bench.valkey, **side.environment)
-    make(db)
-    library.call(environment, "0")  # makes its tables, if it has any
-    with running(side.command, environment) as workers:
-        library.call(environment, str(_WARM))
-        if _done(db, _WARM) < _WARM:
-            raise Unavailable("does no jobs")
+def _measure(bench: Bench, variant: Variant, db: psycopg.Connection[Any], count: int) -> Measurement:
+    library = Library(variant.module, variant.packages)
+    environment = library.environment(bench.postgres, bench.valkey, **variant.environment)
+    reset_wallets(db)
+    library.call(environment, "0")  # creates the library's tables, if any
+    with running(variant.command, environment) as workers:
+        library.call(environment, str(_WARMUP_EVENTS))
+        if _wait_for_jobs(db, _WARMUP_EVENTS) < _WARMUP_EVENTS:
+            raise Unavailable("did not complete the warm-up jobs")
         with ExitStack() as measuring:
             with db.transaction():
-                make(db)
+                reset_wallets(db)
                 library.call(environment, str(count))
-                turn = measuring.enter_context(bench.turn(side.name, role="" if side is OURS else "peer"))
-                turn.process = workers
-                turn.restart()
-            _done(db, count)
-            turn.events = count
-            turn.seconds = float(value(db, "SELECT extract(epoch FROM max(last_at) - min(first_at)) FROM wallet") or 0)
-        time.sleep(_LATE_SECONDS)  # for what is done twice
-        turn.note = wrong(db, count)
-    return turn
+                measurement = measuring.enter_context(
+                    bench.measure(variant.name, role="" if variant is OURS else "peer")
+                )
+                measurement.process = workers
+                measurement.restart()
+            _wait_for_jobs(db, count)
+            measurement.events = count
+            measurement.seconds = float(
+                value(db, "SELECT extract(epoch FROM max(last_at) - min(first_at)) FROM wallet") or 0
+            )
+        time.sleep(_SETTLE_SECONDS)  # let duplicates appear
+        measurement.note = discrepancies(db, count)
+    return measurement
 
 
-def _done(db: psycopg.Connection[Any], count: int) -> int:
-    """How many jobs are done, when all are, or no more seem to be coming."""
-    found, end = -1, 0.0
+def _wait_for_jobs(db: psycopg.Connection[Any], count: int) -> int:
+    """Wait until `count` jobs are done or progress stalls, and return the number done."""
+    found, deadline = -1, 0.0
     while True:
         row = db.execute("SELECT sum(balance) / %s FROM wallet", (AMOUNT,)).fetchone()
         assert row is not None
         if row[0] != found:
-            found, end = int(row[0]), time.monotonic() + _STILL_SECONDS
-        if found >= count or time.monotonic() > end:
+            found, deadline = int(row[0]), time.monotonic() + _STALL_SECONDS
+        if found >= count or time.monotonic() > deadline:
             return found
         time.sleep(0.1)

@@ -1,15 +1,17 @@
-"""Other outbox libraries beside ours, with the same work: an UPDATE of a wallet in PostgreSQL for each event that went through the outbox and
-a Redis stream.
+"""Compare outbox libraries. Each event passes through the outbox and a Redis stream, then updates one wallet.
 
-*Draining*: a backlog is in the outbox, and the library's publisher is started; the clock runs from the first entries in the stream to the last.
-*Consuming*: they are in the stream, and its consumer is started; from the first UPDATEs to the last. Every wallet is checked afterwards;
-what was lost or done twice is in the table. *Latency*: publisher and consumer wait, and a producer commits an event every
-10 ms; from when its COMMIT had returned to the UPDATE. Each turn has a new database, in which everything is vacuumed and analyzed, and an
-empty Redis; CPU and memory are those of the library's processes.
+* Draining: the relay starts with a backlog in the outbox. Timed from the first stream entries to the last.
+* Consuming: the consumer starts with a backlog in the stream. Timed from the first UPDATEs to the last. Every wallet is
+  then checked, and losses and duplicates are reported.
+* Consuming in batches: the same with one statement per batch, for libraries that have batch handlers.
+* Latency: a producer commits an event every 10 ms. Timed from the return of its COMMIT to the UPDATE.
 
-Each library runs with its defaults, and "tuned": as its own documentation has it for throughput, and where that leaves a choice, with what was
-fastest here; of ours the consumer alone. The modules of `benchmarks.peers` have the settings and the reasons. *In batches* is where a library
-has handlers of many events, which do them in one statement. Linux only (/proc).
+Each measurement uses a new, vacuumed and analyzed database and an empty Redis. CPU time and memory are those of the
+library's processes. Requires Linux (/proc).
+
+Each library runs with its defaults and "tuned", which follows its documentation's advice for throughput and uses the
+fastest measured option where that leaves a choice. For this project only the consumer is tuned. The adapters in
+`benchmarks.peers` explain the settings.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ import psycopg
 import redis
 from psycopg.conninfo import conninfo_to_dict
 
-from benchmarks.measure import Bench, Turn, value
+from benchmarks.measure import Bench, Measurement, value
 from benchmarks.peers.environments import Library, Unavailable, running
-from benchmarks.peers.wallet import AMOUNT, WALLETS, make, wrong
+from benchmarks.peers.wallet import AMOUNT, WALLETS, discrepancies, reset_wallets
 
 _DRIVERS = ("psycopg[binary,pool]==3.3.10", "redis[hiredis]==8.2.1")
 FASTSTREAM = Library(
@@ -46,15 +48,15 @@ NODII = Library(
     ),
 )
 OMNI_BOX = Library("with_omni_box", ("omni-box[postgres]==0.3.1", "uvloop==0.24.0", *_DRIVERS), python=(3, 12))
-_PER_SECOND, _WARM, _PACED = 100, 200, 300
-#: Nothing more is expected of a library that has done nothing for so long.
-_STILL_SECONDS = 15.0
-_LATE_SECONDS = 1.0
+_PER_SECOND, _WARMUP_EVENTS, _LATENCY_EVENTS = 100, 200, 300
+#: A library that makes no progress for this long is considered stalled.
+_STALL_SECONDS = 15.0
+_SETTLE_SECONDS = 1.0
 
 
 @dataclass(frozen=True, eq=False)
-class Side:
-    """A library in one of its settings, and how many events it gets in each task: what takes it five seconds, the fastest two."""
+class Variant:
+    """A library configuration and its events per task, sized to take five seconds (two for the fastest)."""
 
     name: str
     library: Library
@@ -63,58 +65,79 @@ class Side:
 
 
 OURS = Library("with_ours")
-SIDES = (
-    Side("ours", OURS, {"draining": 200_000, "consuming": 20_000, "consuming in batches": 50_000, "latency": _PACED}),
-    Side("ours, tuned", OURS, {"consuming": 60_000}, tuned=True),
-    Side("faststream-outbox, tuned", FASTSTREAM, {"draining": 10_000, "consuming": 7_000, "consuming in batches": 50_000, "latency": _PACED}, tuned=True),
-    Side("faststream-outbox", FASTSTREAM, {"draining": 2_500, "consuming": 4_000, "latency": _PACED}),
-    Side("django-reliable-outbox, tuned", DJANGO, {"draining": 5_000, "consuming": 5_000, "latency": _PACED}, tuned=True),
-    Side("django-reliable-outbox", DJANGO, {"draining": 2_500, "consuming": 3_000, "latency": _PACED}),
-    Side("nodii-outbox-dispatcher, tuned", NODII, {"draining": 7_000, "consuming": 1_000, "latency": _PACED}, tuned=True),
-    Side("nodii-outbox-dispatcher", NODII, {"draining": 7_000, "consuming": 1_000, "latency": _PACED}),
-    Side("omni-box, tuned", OMNI_BOX, {"draining": 10_000, "consuming": 800, "latency": _PACED}, tuned=True),
-    Side("omni-box", OMNI_BOX, {"draining": 10_000, "consuming": 500, "latency": _PACED}),
-)  # fmt: skip
+VARIANTS = (
+    Variant(
+        "outbox-consumer",
+        OURS,
+        {"draining": 200_000, "consuming": 20_000, "consuming in batches": 50_000, "latency": _LATENCY_EVENTS},
+    ),
+    Variant("outbox-consumer, tuned", OURS, {"consuming": 60_000}, tuned=True),
+    Variant(
+        "faststream-outbox, tuned",
+        FASTSTREAM,
+        {"draining": 10_000, "consuming": 7_000, "consuming in batches": 50_000, "latency": _LATENCY_EVENTS},
+        tuned=True,
+    ),
+    Variant("faststream-outbox", FASTSTREAM, {"draining": 2_500, "consuming": 4_000, "latency": _LATENCY_EVENTS}),
+    Variant(
+        "django-reliable-outbox, tuned",
+        DJANGO,
+        {"draining": 5_000, "consuming": 5_000, "latency": _LATENCY_EVENTS},
+        tuned=True,
+    ),
+    Variant("django-reliable-outbox", DJANGO, {"draining": 2_500, "consuming": 3_000, "latency": _LATENCY_EVENTS}),
+    Variant(
+        "nodii-outbox-dispatcher, tuned",
+        NODII,
+        {"draining": 7_000, "consuming": 1_000, "latency": _LATENCY_EVENTS},
+        tuned=True,
+    ),
+    Variant("nodii-outbox-dispatcher", NODII, {"draining": 7_000, "consuming": 1_000, "latency": _LATENCY_EVENTS}),
+    Variant(
+        "omni-box, tuned", OMNI_BOX, {"draining": 10_000, "consuming": 800, "latency": _LATENCY_EVENTS}, tuned=True
+    ),
+    Variant("omni-box", OMNI_BOX, {"draining": 10_000, "consuming": 500, "latency": _LATENCY_EVENTS}),
+)
 
 
-def run(bench: Bench, sides: tuple[Side, ...] = SIDES) -> None:
-    """Drain, consume, and be quick, one side after the other in each; the best of the other libraries is the baseline.
+def run(bench: Bench, variants: tuple[Variant, ...] = VARIANTS) -> None:
+    """Measure each task for each variant. The fastest other library is the task's baseline.
 
     Raises:
-        AssertionError: ours lost an event or did one twice.
+        AssertionError: This project lost or duplicated an event.
     """
     for task, measure in _TASKS.items():
         peers = []
-        for side in bench.order([side for side in sides if task in side.events]):
-            what, role = f"{task}: {side.name}", "" if side.library is OURS else "peer"
+        for variant in bench.order([variant for variant in variants if task in variant.events]):
+            label, role = f"{task}: {variant.name}", "" if variant.library is OURS else "peer"
             try:
-                with _place(bench, side, task) as place:
-                    turn = measure(place, what, role)
+                with _deploy(bench, variant, task) as deployment:
+                    measurement = measure(deployment, label, role)
             except Unavailable as error:
-                with bench.turn(what, role=role) as turn:
-                    turn.note = str(error)
-            assert role or not turn.note, f"{what}: {turn.note}"
-            peers += [turn] * bool(role)
-        for best in sorted(peers, key=lambda turn: (not turn.note, turn.rate))[-1:]:
+                with bench.measure(label, role=role) as measurement:
+                    measurement.note = str(error)
+            assert role or not measurement.note, f"{label}: {measurement.note}"
+            peers += [measurement] * bool(role)
+        for best in sorted(peers, key=lambda measurement: (not measurement.note, measurement.rate))[-1:]:
             best.role = "baseline"
 
 
 @dataclass(eq=False)
-class _Place:
-    """Where a side works, with `count` events in its outbox."""
+class _Deployment:
+    """A variant's database and Redis server, with `count` events in its outbox."""
 
     bench: Bench
-    side: Side
+    variant: Variant
     count: int
     environment: dict[str, str]
     db: psycopg.Connection[Any]
     client: redis.Redis
 
-    def running(self, word: str) -> AbstractContextManager[int]:
-        return running(f"python3 -m benchmarks.peers.{self.side.library.module} {word}", self.environment)
+    def running(self, command: str) -> AbstractContextManager[int]:
+        return running(f"python3 -m benchmarks.peers.{self.variant.library.module} {command}", self.environment)
 
-    def call(self, *words: str) -> str:
-        return self.side.library.call(self.environment, *words)
+    def call(self, *arguments: str) -> str:
+        return self.variant.library.call(self.environment, *arguments)
 
     def published(self) -> int:
         return sum(self.client.xlen(stream) for stream in self.client.scan_iter(_type="STREAM"))
@@ -122,102 +145,115 @@ class _Place:
     def applied(self) -> int:
         return int(value(self.db, "SELECT sum(balance) / %s FROM wallet", (AMOUNT,)))
 
-    def tidy(self) -> None:
-        """As autovacuum does sooner or later, in whoever's turn it is then."""
+    def vacuum(self) -> None:
+        """Vacuum now, so that autovacuum does not run during a measurement."""
         self.db.execute("VACUUM ANALYZE")
 
 
 @contextmanager
-def _place(bench: Bench, side: Side, task: str) -> Iterator[_Place]:
+def _deploy(bench: Bench, variant: Variant, task: str) -> Iterator[_Deployment]:
     server = conninfo_to_dict(bench.postgres)
     postgres = f"postgresql://{server['user']}@{server['host']}:{server['port']}/outboxes"
-    settings = {"TUNED": "1" * side.tuned, "BATCH": "1" * (task == "consuming in batches")}
-    environment = side.library.environment(postgres, bench.valkey, **settings)
+    settings = {"TUNED": "1" * variant.tuned, "BATCH": "1" * (task == "consuming in batches")}
+    environment = variant.library.environment(postgres, bench.valkey, **settings)
     with psycopg.connect(bench.postgres, autocommit=True) as admin, redis.Redis.from_url(bench.valkey) as client:
-        client.flushall()  # the server is the round's own
+        client.flushall()  # the server is dedicated to this round
         admin.execute("CREATE DATABASE outboxes")
         try:
             with psycopg.connect(postgres, autocommit=True) as db:
-                count = 0 if task == "latency" else max(WALLETS // 2, side.events[task] * bench.events // 100_000)
-                place = _Place(bench, side, count, environment, db, client)
-                place.call("setup")
-                place.call("record", str(count))
-                place.tidy()
-                yield place
+                count = 0 if task == "latency" else max(WALLETS // 2, variant.events[task] * bench.events // 100_000)
+                deployment = _Deployment(bench, variant, count, environment, db, client)
+                deployment.call("setup")
+                deployment.call("record", str(count))
+                deployment.vacuum()
+                yield deployment
         finally:
             admin.execute("DROP DATABASE outboxes WITH (FORCE)")
 
 
-def _drain(place: _Place, what: str, role: str) -> Turn:
-    with ExitStack() as processes, place.bench.turn(what, role=role) as turn:
-        turn.process = processes.enter_context(place.running("relay"))
-        found = _follow(turn, place.published, place.count)
-        if found < place.count:
-            turn.note = f"{place.count - found} not published"
-    return turn
+def _drain(deployment: _Deployment, label: str, role: str) -> Measurement:
+    with ExitStack() as processes, deployment.bench.measure(label, role=role) as measurement:
+        measurement.process = processes.enter_context(deployment.running("relay"))
+        found = _measure_progress(measurement, deployment.published, deployment.count)
+        if found < deployment.count:
+            measurement.note = f"{deployment.count - found} not published"
+    return measurement
 
 
-def _consume(place: _Place, what: str, role: str) -> Turn:
-    with place.running("relay"):
-        found = max((found for found, _ in _growing(place.published, place.count)), default=0)
-    if found < place.count:
-        raise Unavailable(f"{place.count - found} not published")
-    place.tidy()
+def _consume(deployment: _Deployment, label: str, role: str) -> Measurement:
+    with deployment.running("relay"):
+        found = max((found for found, _ in _poll_progress(deployment.published, deployment.count)), default=0)
+    if found < deployment.count:
+        raise Unavailable(f"{deployment.count - found} not published")
+    deployment.vacuum()
     with ExitStack() as processes:
-        with place.bench.turn(what, role=role) as turn:
-            turn.process = processes.enter_context(place.running("consume"))
-            _follow(turn, place.applied, place.count)
-        time.sleep(_LATE_SECONDS)  # for what is done twice
-    turn.note = wrong(place.db, place.count)
-    return turn
+        with deployment.bench.measure(label, role=role) as measurement:
+            measurement.process = processes.enter_context(deployment.running("consume"))
+            _measure_progress(measurement, deployment.applied, deployment.count)
+        time.sleep(_SETTLE_SECONDS)  # let duplicates appear
+    measurement.note = discrepancies(deployment.db, deployment.count)
+    return measurement
 
 
-def _follow(turn: Turn, count: Callable[[], int], until: int) -> int:
-    """From the first that are there to the last: how long the program took to start does not matter."""
+def _measure_progress(measurement: Measurement, count: Callable[[], int], target: int) -> int:
+    """Measure from the first observed progress to the last, excluding process startup. Return the final count."""
     found, first, started = 0, 0, 0.0
-    for found, now in _growing(count, until):
+    for found, now in _poll_progress(count, target):
         if not first:
             first, started = found, now
-            turn.restart()
-        turn.events, turn.seconds = found - first, now - started
+            measurement.restart()
+        measurement.events, measurement.seconds = found - first, now - started
     return found
 
 
-def _wait(place: _Place, what: str, role: str) -> Turn:
-    with place.running("relay"), place.running("consume"), place.bench.turn(what, role=role) as turn:
-        for count in (_WARM, _WARM + place.side.events["latency"]):  # the programs start, and then the flow
-            make(place.db)
-            turn.restart()
-            committed = json.loads(place.call("record", str(count), "--rate", str(_PER_SECOND)))
-            for found, _ in _growing(place.applied, count):
-                turn.events = found
+def _latency(deployment: _Deployment, label: str, role: str) -> Measurement:
+    with (
+        deployment.running("relay"),
+        deployment.running("consume"),
+        deployment.bench.measure(label, role=role) as measurement,
+    ):
+        for count in (
+            _WARMUP_EVENTS,
+            _WARMUP_EVENTS + deployment.variant.events["latency"],
+        ):  # the first pass absorbs process startup
+            reset_wallets(deployment.db)
+            measurement.restart()
+            committed = json.loads(deployment.call("record", str(count), "--rate", str(_PER_SECOND)))
+            for found, _ in _poll_progress(deployment.applied, count):
+                measurement.events = found
     applied = dict(
-        place.db.execute("SELECT id, extract(epoch FROM last_at)::float FROM wallet WHERE last_at IS NOT NULL")
+        deployment.db.execute("SELECT id, extract(epoch FROM last_at)::float FROM wallet WHERE last_at IS NOT NULL")
     )
-    late = sorted(
+    latencies = sorted(
         1000 * (applied[wallet] - at)
         for n, at in enumerate(committed)
-        if n >= _WARM and (wallet := f"wallet-{n}") in applied
+        if n >= _WARMUP_EVENTS and (wallet := f"wallet-{n}") in applied
     )
-    if late:
-        turn.events, turn.seconds = len(late), max(applied.values()) - committed[_WARM]
-    turn.details |= {f"p{part}_ms": round(late[len(late) * part // 100], 1) for part in (50, 99) if late}
-    turn.note = wrong(place.db, count)
-    return turn
+    if latencies:
+        measurement.events, measurement.seconds = len(latencies), max(applied.values()) - committed[_WARMUP_EVENTS]
+    measurement.details |= {
+        f"p{percentile}_ms": round(latencies[len(latencies) * percentile // 100], 1)
+        for percentile in (50, 99)
+        if latencies
+    }
+    measurement.note = discrepancies(deployment.db, count)
+    return measurement
 
 
-def _growing(count: Callable[[], int], until: int) -> Iterator[tuple[int, float]]:
-    """Each new count with its time, until there are enough or no more seem to be coming. The longer it takes, the more seldom it looks, since
-    looking costs the servers something: an error of at most a hundredth."""
+def _poll_progress(count: Callable[[], int], target: int) -> Iterator[tuple[int, float]]:
+    """Yield each new count with its time, until it reaches `target` or stalls.
+
+    Polling loads the servers, so the interval grows to 1% of the elapsed time, which also bounds the timing error.
+    """
     started = time.perf_counter()
-    last, end = 0, started + _STILL_SECONDS
-    while last < until and time.perf_counter() < end:
+    last, deadline = 0, started + _STALL_SECONDS
+    while last < target and time.perf_counter() < deadline:
         found, now = count(), time.perf_counter()
         if found != last:
             started = started if last else now
-            last, end = found, now + _STILL_SECONDS
+            last, deadline = found, now + _STALL_SECONDS
             yield found, now
         time.sleep(max(0.002, (now - started) / 100) if last else 0.002)
 
 
-_TASKS = {"draining": _drain, "consuming": _consume, "consuming in batches": _consume, "latency": _wait}
+_TASKS = {"draining": _drain, "consuming": _consume, "consuming in batches": _consume, "latency": _latency}

@@ -1,4 +1,4 @@
-"""What Linux tells of processes in /proc; nothing elsewhere."""
+"""Process statistics from /proc. Results are empty on systems other than Linux."""
 
 from __future__ import annotations
 
@@ -8,34 +8,37 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def family(pid: int, without: Sequence[int] = ()) -> Iterator[int]:
-    """The process and its descendants, but not some of them and theirs."""
+def process_tree(pid: int, without: Sequence[int] = ()) -> Iterator[int]:
+    """Yield the process and its descendants, skipping the subtrees in `without`."""
     yield pid
     for listing in Path(f"/proc/{pid}/task").glob("*/children"):
         with suppress(OSError):
             for child in listing.read_text().split():
                 if int(child) not in without:
-                    yield from family(int(child), without)
+                    yield from process_tree(int(child), without)
 
 
 def stat(pid: int) -> list[str]:
-    """What proc(5) has from the state on: 1 is the parent, 3 the session, 11 to 14 are CPU times; nothing when it is gone."""
+    """Return the proc(5) stat fields from the state onwards, or an empty list if the process has exited.
+
+    Index 1 is the parent, 3 is the session, and 11 to 14 are CPU times.
+    """
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return []
 
 
 def cpu_seconds(pid: int, without: Sequence[int] = ()) -> float:
-    """What the process, its descendants, and those of them that are gone have used."""
-    return sum(int(found) for member in family(pid, without) for found in stat(member)[11:15]) / os.sysconf(
+    """Return the CPU time of the process and its descendants, including those that have exited."""
+    return sum(int(ticks) for member in process_tree(pid, without) for ticks in stat(member)[11:15]) / os.sysconf(
         "SC_CLK_TCK"
     )
 
 
 def memory_bytes(pid: int, without: Sequence[int] = ()) -> int:
-    """What the process and its descendants have of their own: not files, nor what they share."""
+    """Return the resident memory of the process tree, excluding file-backed and shared pages."""
     pages = 0
-    for member in family(pid, without):
+    for member in process_tree(pid, without):
         with suppress(OSError):
             _, resident, shared, *_ = Path(f"/proc/{member}/statm").read_text().split()
             pages += int(resident) - int(shared)

@@ -1,6 +1,8 @@
-"""Draining a full outbox of 200-byte events into a stream: our relay, undisturbed and beside transactions that stay open, and what one
-would write by hand: SKIP LOCKED + UPDATE + pipelined XADD, 1,000 rows at a time. Plain XADD by the same client, with nothing read
-from anywhere, shows what of it is the client's."""
+"""Relay throughput: drain an outbox of 200-byte events into a stream.
+
+The relay is measured with and without concurrent open transactions. The hand-written baseline uses SKIP LOCKED, UPDATE
+and pipelined XADD in batches of 1,000 rows. Plain XADD shows the Redis client's share of the cost.
+"""
 
 from __future__ import annotations
 
@@ -29,32 +31,32 @@ _FILL = """
            convert_to('{{"amount_halala": 5000, "note": "' || repeat('x', 160) || '"}}', 'UTF8')
     FROM generate_series(1, {events}) n
 """
-Beside = Callable[[str], AbstractContextManager[None]]
+OpenTransaction = Callable[[str], AbstractContextManager[None]]
 
 
 def run(bench: Bench) -> None:
-    """All sides' turns."""
+    """Measure one round."""
     schema.upgrade(bench.postgres, "outbox")
-    # A relay is a running process: what it does once, at its start, is not part of draining.
-    settings = RelaySettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # text is taken
+    # Run one iteration first to exclude one-time startup work.
+    settings = RelaySettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # strings are accepted
     relay = Relay(settings)
     relay.run_once()
-    sides = [
+    variants: list[Callable[[Bench], None]] = [
         _baseline,
         limits.xadd,
         partial(_relay, relay, "outbox relay", "payments", lambda _: nullcontext()),
-        partial(_relay, relay, "outbox relay, beside a snapshot held", "beside-snapshot", _snapshot),
-        partial(_relay, relay, "outbox relay, beside an event not committed", "beside-writer", _writer),
+        partial(_relay, relay, "outbox relay, with a long-lived snapshot", "beside-snapshot", _snapshot),
+        partial(_relay, relay, "outbox relay, with an uncommitted event", "beside-writer", _writer),
     ]
-    for side in bench.order(sides):
-        side(bench)
+    for variant in bench.order(variants):
+        variant(bench)
     relay.close()
 
 
 def _fill(bench: Bench, table: str, topic: str) -> None:
     with psycopg.connect(bench.postgres, autocommit=True) as connection:
-        connection.execute(_FILL.format(table=table, topic=topic, events=bench.events))  # type: ignore[arg-type]  # our own text
-        connection.execute(f"VACUUM ANALYZE {table}")  # type: ignore[arg-type]
+        connection.execute(_FILL.format(table=table, topic=topic, events=bench.events))
+        connection.execute(f"VACUUM ANALYZE {table}")
 
 
 def _baseline(bench: Bench) -> None:
@@ -64,7 +66,7 @@ def _baseline(bench: Bench) -> None:
     with (
         redis.Redis.from_url(bench.valkey) as client,
         psycopg.connect(bench.postgres) as work,
-        bench.turn("SKIP LOCKED + UPDATE, pipelined XADD", role="baseline", table="baseline_outbox") as turn,
+        bench.measure("SKIP LOCKED + UPDATE, pipelined XADD", role="baseline", table="baseline_outbox") as measurement,
     ):
         while True:
             rows = work.execute(
@@ -84,26 +86,26 @@ def _baseline(bench: Bench) -> None:
                 "UPDATE baseline_outbox SET published_at = now() WHERE position = ANY (%s)", ([r[0] for r in rows],)
             )
             work.commit()
-            turn.events += len(rows)
-        assert turn.events == bench.events == client.xlen("baseline")
+            measurement.events += len(rows)
+        assert measurement.events == bench.events == client.xlen("baseline")
 
 
-def _relay(relay: Relay, what: str, topic: str, beside: Beside, bench: Bench) -> None:
+def _relay(relay: Relay, label: str, topic: str, open_transaction: OpenTransaction, bench: Bench) -> None:
     _fill(bench, "outbox", topic)
     with (
-        beside(bench.postgres),
+        open_transaction(bench.postgres),
         redis.Redis.from_url(bench.valkey) as client,
-        bench.turn(what, table="outbox") as turn,
+        bench.measure(label, table="outbox") as measurement,
     ):
         while published := relay.run_once().published:
-            turn.events += published
-        assert turn.events == bench.events == client.xlen(f"{{{topic}}}")
-        turn.details["stream_bytes"] = round(client.memory_usage(f"{{{topic}}}", samples=0) / turn.events)
+            measurement.events += published
+        assert measurement.events == bench.events == client.xlen(f"{{{topic}}}")
+        measurement.details["stream_bytes"] = round(client.memory_usage(f"{{{topic}}}", samples=0) / measurement.events)
 
 
 @contextmanager
 def _snapshot(postgres: str) -> Iterator[None]:
-    """A report, a pg_dump or a forgotten session: it has a snapshot, which keeps VACUUM from all that came after it."""
+    """Hold a snapshot, as a report or pg_dump does, which prevents VACUUM from removing newer dead rows."""
     with psycopg.connect(postgres) as connection:
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.execute("SELECT count(*) FROM outbox_batch")
@@ -113,8 +115,8 @@ def _snapshot(postgres: str) -> Iterator[None]:
 
 @contextmanager
 def _writer(postgres: str) -> Iterator[None]:
-    """Its event comes later than all that are drained, with a lower position than some."""
+    """Keep a transaction with an uncommitted event open."""
     with psycopg.connect(postgres) as connection:
-        connection.execute(_FILL.format(table="outbox", topic="late", events=1))  # type: ignore[arg-type]
+        connection.execute(_FILL.format(table="outbox", topic="late", events=1))
         yield
         connection.rollback()

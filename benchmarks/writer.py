@@ -1,7 +1,9 @@
-"""What `record` adds to a transaction of one UPDATE: by a mapped object of a SQLAlchemy Session, which is loaded before, by a statement that
-a Session executes, and by psycopg. What a second UPDATE adds is measured, too: the least that anything costs which goes to the database by itself.
+"""The cost of `record` in a transaction with one UPDATE.
 
-The sides of a way have many short turns, one after the other, since what a COMMIT takes changes with what else the disk has to do.
+The UPDATE is issued through a loaded ORM object, a Session statement or psycopg. A second UPDATE is measured for
+comparison, as the minimum cost of an additional statement.
+
+Variants alternate in short slices, because COMMIT latency varies with other disk activity.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class _Wallet(_Base):
 
 
 def run(bench: Bench) -> None:
-    """All turns: a hundredth of the events."""
+    """Measure one round, with 1% of the events per variant."""
     schema.upgrade(bench.postgres, "outbox")
     count = max(20, bench.events // 100 // _SLICES)
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(bench.postgres))
@@ -42,32 +44,32 @@ def run(bench: Bench) -> None:
         connection.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
         connection.commit()
 
-        def with_object(n: int, more: _More) -> None:
+        def with_object(n: int, extra: _Extra) -> None:
             with Session(engine) as session, session.begin():
                 session.get_one(_Wallet, f"wallet-{n % 1000}", with_for_update=True).balance -= 5000
-                more(session, n)
+                extra(session, n)
 
-        def with_session(n: int, more: _More) -> None:
+        def with_session(n: int, extra: _Extra) -> None:
             with Session(engine) as session, session.begin():
                 _debit(session, n)
-                more(session, n)
+                extra(session, n)
 
-        def with_psycopg(n: int, more: _More) -> None:
+        def with_psycopg(n: int, extra: _Extra) -> None:
             _debit(connection, n)
-            more(connection, n)
+            extra(connection, n)
             connection.commit()
 
-        ways = {"SQLAlchemy object": with_object, "SQLAlchemy statement": with_session, "psycopg": with_psycopg}
-        for way, transaction in ways.items():
-            for _, more in _MORE.values():
-                for n in range(20):  # statements are prepared, and the compiled ones kept
-                    transaction(n, more)
+        clients = {"SQLAlchemy object": with_object, "SQLAlchemy statement": with_session, "psycopg": with_psycopg}
+        for client, transaction in clients.items():
+            for _, extra in _EXTRAS.values():
+                for n in range(20):  # warm up the prepared and compiled statement caches
+                    transaction(n, extra)
             for _ in range(_SLICES):
-                for name, (role, more) in bench.order(list(_MORE.items())):
-                    with bench.turn(f"{way}: UPDATE{name}", role=role) as turn:
+                for name, (role, extra) in bench.order(list(_EXTRAS.items())):
+                    with bench.measure(f"{client}: UPDATE{name}", role=role) as measurement:
                         for n in range(count):
-                            transaction(n, more)
-                        turn.events = count
+                            transaction(n, extra)
+                        measurement.events = count
     engine.dispose()
 
 
@@ -80,15 +82,18 @@ def _debit(connection: Session | psycopg.Connection, n: int) -> None:
 
 def _event(n: int) -> Event:
     return Event(
-        topic="payments", type="payment.received", key=f"wallet-{n % 1000}", version=n,
+        topic="payments",
+        type="payment.received",
+        key=f"wallet-{n % 1000}",
+        version=n,
         payload={"amount_halala": 5000, "note": "x" * 160},
-    )  # fmt: skip
+    )
 
 
-_More = Callable[[Session | psycopg.Connection, int], None]
-#: What else is done in the transaction, with the side's role.
-_MORE: dict[str, tuple[str, _More]] = {
+_Extra = Callable[[Session | psycopg.Connection, int], None]
+#: Maps a label suffix to the variant's role and its additional work in the transaction.
+_EXTRAS: dict[str, tuple[str, _Extra]] = {
     "": ("baseline", lambda connection, n: None),
-    " and another": ("peer", lambda connection, n: _debit(connection, n + 500)),
+    " and a second UPDATE": ("peer", lambda connection, n: _debit(connection, n + 500)),
     " and record": ("", lambda connection, n: record(connection, _event(n))),
 }

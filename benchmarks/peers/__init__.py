@@ -1,2 +1,6 @@
-"""The job of the suite ``jobs`` for each library: a module here declares it, is given to the library's own worker command, and
-enqueues as many as its argument says when it is run. They run in environments of their own, which do not have ours."""
+"""Adapters for the libraries in the ``jobs``, ``outboxes`` and ``behaviour`` comparisons.
+
+A job adapter declares the job for the library's worker command and, when run as a module, enqueues the given number of
+jobs. An outbox adapter implements the commands of `cli`. Other libraries run in separate virtual environments, in which
+this project is not installed.
+"""

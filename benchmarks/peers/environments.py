@@ -1,4 +1,4 @@
-"""Other libraries, each in an environment of its own: how it is made, and how their programs are run in it."""
+"""Create a virtual environment for each library and run commands in it."""
 
 from __future__ import annotations
 
@@ -15,48 +15,54 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.processes import family, stat
+from benchmarks.processes import process_tree, stat
 
 ROOT = Path(__file__).parents[2]
 
 
 class Unavailable(Exception):
-    """A library cannot be installed, or does not do what it is asked for."""
+    """A library cannot be installed, or one of its commands failed."""
 
 
 @dataclass(frozen=True, eq=False)
 class Library:
-    """A module of `benchmarks.peers`, what is installed for it (nothing for ours), and the lowest Python that takes."""
+    """An adapter in `benchmarks.peers`, its requirements (none for this project) and minimum Python version."""
 
     module: str
     packages: tuple[str, ...] = ()
     python: tuple[int, int] = (3, 11)
 
-    def environment(self, postgres: str, valkey: str, **more: str) -> dict[str, str]:
-        """For its programs, which come first in PATH. At first use the library is installed.
+    def environment(self, postgres: str, valkey: str, **variables: str) -> dict[str, str]:
+        """Return the environment variables for the library's commands, installing it on first use.
 
         Raises:
-            Unavailable: that cannot be done.
+            Unavailable: The installation failed.
         """
-        return os.environ | more | {
-            "DATABASE_URL": postgres, "REDIS_URL": valkey, "PYTHONPATH": str(ROOT),
-            "PATH": f"{self._programs()}:{os.environ['PATH']}",
-        }  # fmt: skip
+        return (
+            os.environ
+            | variables
+            | {
+                "DATABASE_URL": postgres,
+                "REDIS_URL": valkey,
+                "PYTHONPATH": str(ROOT),
+                "PATH": f"{self._bin_directory()}:{os.environ['PATH']}",
+            }
+        )
 
-    def call(self, environment: Mapping[str, str], *words: str) -> str:
-        """``python -m benchmarks.peers.MODULE WORDS``, until it ends; gives what it says.
+    def call(self, environment: Mapping[str, str], *arguments: str) -> str:
+        """Run the adapter with `arguments` and return its standard output.
 
         Raises:
-            Unavailable: it failed; with its last line.
+            Unavailable: The command failed. The message includes the last line of its error output.
         """
-        command = ["python3", "-m", f"benchmarks.peers.{self.module}", *words]
-        done = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True)
-        if done.returncode:
-            raise Unavailable(f"fails at {' '.join(words)}: {_last_line(done.stderr)}")
-        return done.stdout
+        command = ["python3", "-m", f"benchmarks.peers.{self.module}", *arguments]
+        result = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True)
+        if result.returncode:
+            raise Unavailable(f"{' '.join(arguments)} failed: {_last_line(result.stderr)}")
+        return result.stdout
 
-    def _programs(self) -> Path:
-        """Where its programs are: an environment that is kept in the cache folder."""
+    def _bin_directory(self) -> Path:
+        """Return the bin directory of the library's cached virtual environment, creating it if necessary."""
         if not self.packages:
             return Path(sys.executable).parent
         python = _python(self.python)
@@ -67,16 +73,18 @@ class Library:
             print(f"installing {', '.join(self.packages)} in {folder} ...", file=sys.stderr, flush=True)
             for command in (["-m", "venv", "--clear", folder], ["-m", "pip", "install", "--quiet", *self.packages]):
                 program = python if "venv" in command else folder / "bin" / "python"
-                done = subprocess.run([program, *command], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-                if done.returncode:
-                    raise Unavailable(f"cannot be installed: {_last_line(done.stderr)}")
+                result = subprocess.run(
+                    [program, *command], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+                )
+                if result.returncode:
+                    raise Unavailable(f"cannot be installed: {_last_line(result.stderr)}")
             (folder / "installed").touch()
         return folder / "bin"
 
 
 @contextmanager
 def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
-    """A program, until the end; gives its process. What it says is shown when the body fails."""
+    """Run a command during the block and yield its process ID. Print its output if the block raises."""
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(
             shlex.split(command), env=environment, cwd=ROOT, stdout=log, stderr=log, start_new_session=True
@@ -88,11 +96,11 @@ def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
             sys.stderr.write(log.read().decode(errors="replace")[-3000:])
             raise
         finally:
-            members = [*family(process.pid)]
+            members = [*process_tree(process.pid)]
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(20)
-            # What is left, unless the number is another process's by now.
+            # Kill remaining descendants. The session check guards against process ID reuse.
             for pid in members:
                 with suppress(ProcessLookupError):
                     if stat(pid)[3:4] == [str(process.pid)]:
@@ -100,18 +108,18 @@ def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
             process.wait()
 
 
-def _python(lowest: tuple[int, int]) -> str:
-    """Ours, or the first newer one on PATH or of pyenv, when the library asks for that."""
-    if sys.version_info >= lowest:
+def _python(minimum: tuple[int, int]) -> str:
+    """Return the current interpreter or, if it is too old, a newer one from PATH or pyenv."""
+    if sys.version_info >= minimum:
         return os.path.realpath(sys.executable)  # part of the cache key, which all checkouts share
-    for minor in range(lowest[1], lowest[1] + 5):
+    for minor in range(minimum[1], minimum[1] + 5):
         name = f"python3.{minor}"
         others = sorted(Path("~/.pyenv/versions").expanduser().glob(f"3.{minor}.*/bin/{name}"))
         for found in filter(None, (shutil.which(name), *map(str, others))):
             if not subprocess.run([found, "-c", "import venv"], capture_output=True).returncode:
                 return found
-    raise Unavailable(f"needs Python {lowest[0]}.{lowest[1]}, which is not here")
+    raise Unavailable(f"requires Python {minimum[0]}.{minimum[1]}, which was not found")
 
 
 def _last_line(text: str) -> str:
-    return (text.strip().splitlines() or ["no word why"])[-1][:120]
+    return (text.strip().splitlines() or ["no error output"])[-1][:120]

@@ -1,4 +1,4 @@
-"""The job: one UPDATE of a wallet, and its commit."""
+"""The shared workload: update one wallet and commit."""
 
 from __future__ import annotations
 
@@ -10,54 +10,56 @@ from typing import Any
 import psycopg
 
 WALLETS, AMOUNT = 1000, 5000
-#: The database says when the first and the last job were done, so that it does not matter how often somebody looks.
+#: PostgreSQL timestamps the first and last job, so timing does not depend on the poll interval.
 CREDIT = """
     UPDATE wallet
     SET balance = balance + %s, first_at = coalesce(first_at, clock_timestamp()), last_at = clock_timestamp()
     WHERE id = %s
 """
-#: The same for many, given as lists of wallets and amounts.
+#: The batch form, which takes arrays of wallet IDs and amounts.
 CREDIT_MANY = """
     UPDATE wallet
-    SET balance = balance + given.amount, first_at = coalesce(first_at, clock_timestamp()), last_at = clock_timestamp()
-    FROM (SELECT id, sum(amount) AS amount FROM unnest(%s::text[], %s::bigint[]) AS given (id, amount) GROUP BY id) AS given
-    WHERE wallet.id = given.id
+    SET balance = balance + batch.amount, first_at = coalesce(first_at, clock_timestamp()), last_at = clock_timestamp()
+    FROM (
+        SELECT id, sum(amount) AS amount FROM unnest(%s::text[], %s::bigint[]) AS batch (id, amount) GROUP BY id
+    ) AS batch
+    WHERE wallet.id = batch.id
 """
-_MAKE = """
+_CREATE = """
     CREATE TABLE IF NOT EXISTS wallet (
         id text PRIMARY KEY, balance bigint NOT NULL, version bigint, first_at timestamptz, last_at timestamptz)
 """
 _NOTE = "x" * 160
-_kept = threading.local()
+_thread_local = threading.local()
 
 
 def jobs(count: int) -> Iterator[tuple[str, int, str]]:
-    """Arguments of so many jobs, about 200 bytes each; the wallets take turns."""
+    """Yield the arguments of `count` jobs of about 200 bytes each, cycling through the wallets."""
     for number in range(count):
         yield f"wallet-{number % WALLETS}", AMOUNT, _NOTE
 
 
 def credit(wallet: str, amount_halala: int, note: str) -> None:
-    """The peers' way: a connection that the thread keeps, in autocommit, so that statement and commit are one round trip."""
-    if not hasattr(_kept, "connection"):
-        _kept.connection = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
-    _kept.connection.execute(CREDIT, (amount_halala, wallet))
+    """Credit a wallet on a thread-local autocommit connection, so that a job costs one round trip."""
+    if not hasattr(_thread_local, "connection"):
+        _thread_local.connection = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
+    _thread_local.connection.execute(CREDIT, (amount_halala, wallet))
 
 
-def make(connection: psycopg.Connection[Any]) -> None:
-    """All without money. In a transaction nobody else writes to them before its end."""
+def reset_wallets(connection: psycopg.Connection[Any]) -> None:
+    """Create the wallets with zero balances. They stay locked until any enclosing transaction ends."""
     with connection.transaction():
-        connection.execute(_MAKE)
+        connection.execute(_CREATE)
         connection.execute("LOCK TABLE wallet IN EXCLUSIVE MODE")
         connection.execute("DELETE FROM wallet")
         connection.execute("INSERT INTO wallet SELECT 'wallet-' || n, 0 FROM generate_series(0, %s) n", (WALLETS - 1,))
         connection.execute("ANALYZE wallet")
 
 
-def wrong(connection: psycopg.Connection[Any], count: int) -> str:
-    """What the balances say was lost or done twice of so many, wallet by wallet, so that the one does not hide the other."""
+def discrepancies(connection: psycopg.Connection[Any], count: int) -> str:
+    """Describe losses and duplicates among `count` jobs, comparing per wallet so that they cannot cancel out."""
     expected = {f"wallet-{n}": AMOUNT * len(range(n, count, WALLETS)) for n in range(WALLETS)}
     found = dict(connection.execute("SELECT id, balance FROM wallet").fetchall())
     lost = sum(max(0, balance - found[wallet]) for wallet, balance in expected.items()) // AMOUNT
     twice = sum(max(0, found[wallet] - balance) for wallet, balance in expected.items()) // AMOUNT
-    return ", ".join([f"{lost} lost"] * bool(lost) + [f"{twice} done twice"] * bool(twice))
+    return ", ".join([f"{lost} lost"] * bool(lost) + [f"{twice} applied twice"] * bool(twice))

@@ -1,4 +1,4 @@
-"""Celery. Results are not asked for, so there is no result backend."""
+"""Celery adapter. Results are unused, so there is no result backend."""
 
 import os
 import sys

@@ -1,7 +1,9 @@
-"""django-reliable-outbox with its Redis stream destination. It has no consumer for streams, but `inbox.claim` "in any consumer": this one
-reads as redis-py's documentation has it, and does each event in a transaction with its claim.
+"""django-reliable-outbox adapter, using its Redis stream destination.
 
-Tuned as its README says: workers share commits, so there are many of them (it measured 1 to 16).
+The library provides `inbox.claim` but no stream consumer. This consumer reads as the redis-py documentation describes,
+and claims and applies each event in one transaction.
+
+Tuned: eight workers, because its README reports that concurrent workers (1 to 16) benefit from group commit.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from django.db import DatabaseError, connection, transaction
 from psycopg.conninfo import conninfo_to_dict
 
 from benchmarks.peers import wallet
-from benchmarks.peers.words import TUNED, Event, main, received
+from benchmarks.peers.cli import TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _THREADS = 8 if TUNED else 1
@@ -31,8 +33,13 @@ settings.configure(
     INSTALLED_APPS=["reliable_outbox"],
     DATABASES={
         "default": {
-            "ENGINE": "django.db.backends.postgresql", "HOST": _server["host"], "PORT": _server["port"], "NAME": _server["dbname"],
-            "USER": _server["user"], "PASSWORD": _server.get("password", ""), "CONN_MAX_AGE": None,
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": _server["host"],
+            "PORT": _server["port"],
+            "NAME": _server["dbname"],
+            "USER": _server["user"],
+            "PASSWORD": _server.get("password", ""),
+            "CONN_MAX_AGE": None,
         }
     },
     USE_TZ=True,
@@ -45,7 +52,7 @@ settings.configure(
         },
         **({"BATCH_SIZE": 100} if TUNED else {}),
     },
-)  # fmt: skip
+)
 django.setup()
 
 from reliable_outbox import inbox, publish  # noqa: E402  # its models need the settings
@@ -54,16 +61,16 @@ from reliable_outbox import inbox, publish  # noqa: E402  # its models need the 
 def setup() -> None:
     call_command("migrate", verbosity=0)
     with connection.cursor():
-        wallet.make(connection.connection)
+        wallet.reset_wallets(connection.connection)
     redis.Redis.from_url(os.environ["REDIS_URL"]).xgroup_create(_STREAM, _GROUP, "0", mkstream=True)
 
 
-def record(chunks: Iterable[list[Event]], finish: Callable[[], None]) -> None:
+def record(chunks: Iterable[list[Event]], before_commit: Callable[[], None]) -> None:
     for events in chunks:
         with transaction.atomic():
             for event in events:
                 publish("payment.received", {"wallet": event.wallet, **event.payload})
-            finish()
+            before_commit()
 
 
 def relay() -> None:
@@ -83,15 +90,17 @@ def consume() -> None:
 def _consume(name: str, stop: threading.Event) -> None:
     client = redis.Redis.from_url(os.environ["REDIS_URL"], protocol=2)
     while not stop.is_set():
-        for _, entries in client.xreadgroup(_GROUP, name, {_STREAM: ">"}, count=10, block=1000) or _left(client, name):
+        for _, entries in client.xreadgroup(_GROUP, name, {_STREAM: ">"}, count=10, block=1000) or _claim_idle(
+            client, name
+        ):
             for entry, fields in entries:
-                with suppress(DatabaseError):  # it stays pending, and is read again after a while
+                with suppress(DatabaseError):  # the entry stays pending and is reclaimed later
                     _credit(fields)
                     client.xack(_STREAM, _GROUP, entry)
 
 
-def _left(client: redis.Redis, name: str) -> list[Any]:
-    """What nobody acknowledged for a minute."""
+def _claim_idle(client: redis.Redis, name: str) -> list[Any]:
+    """Claim entries that have been pending for a minute."""
     return [(_STREAM, client.xautoclaim(_STREAM, _GROUP, name, 60_000, count=10)[1])]
 
 

@@ -1,4 +1,4 @@
-"""dramatiq."""
+"""dramatiq adapter."""
 
 import os
 import sys

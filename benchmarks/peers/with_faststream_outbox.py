@@ -1,7 +1,7 @@
-"""faststream-outbox, whose relay gives each row to FastStream's Redis broker, and FastStream's subscriber for the stream.
+"""faststream-outbox adapter. The relay publishes through FastStream's Redis broker to a FastStream subscriber.
 
-Tuned as its pages on performance and subscribers say for throughput: more workers, more rows a fetch, many rows deleted by one statement
-(``terminal_flush_batch_size``; more may come twice after a crash), its autovacuum settings, and shorter intervals.
+Tuned according to its performance and subscriber guides: more workers, larger fetches, shorter poll intervals, its
+autovacuum settings and batched deletes (``terminal_flush_batch_size``, which allows more duplicates after a crash).
 """
 
 from __future__ import annotations
@@ -21,13 +21,21 @@ from sqlalchemy import MetaData
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from benchmarks.peers import wallet
-from benchmarks.peers.words import BATCH, TUNED, Event, main, received
+from benchmarks.peers.cli import BATCH, TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _WORKERS = 16 if TUNED else 1
-_RELAY: dict[str, Any] = {
-    "max_workers": 16, "fetch_batch_size": 1000, "terminal_flush_batch_size": 100, "min_fetch_interval": 0.1, "max_fetch_interval": 1.0,
-} if TUNED else {}  # fmt: skip
+_RELAY: dict[str, Any] = (
+    {
+        "max_workers": 16,
+        "fetch_batch_size": 1000,
+        "terminal_flush_batch_size": 100,
+        "min_fetch_interval": 0.1,
+        "max_fetch_interval": 1.0,
+    }
+    if TUNED
+    else {}
+)
 
 metadata = MetaData()
 table = make_outbox_table(metadata, table_name="outbox")
@@ -38,22 +46,22 @@ bus = RedisBroker(os.environ["REDIS_URL"], logger=None)
 
 async def setup() -> None:
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
-        wallet.make(connection)
+        wallet.reset_wallets(connection)
     async with engine.begin() as connection:
         await connection.run_sync(metadata.create_all)
         if TUNED:
             await connection.exec_driver_sql(outbox_autovacuum_ddl("outbox"))
-    # A subscriber that makes the group itself misses what was there before.
+    # A subscriber that creates the group itself would skip existing entries.
     redis.Redis.from_url(os.environ["REDIS_URL"]).xgroup_create(_STREAM, _GROUP, "0", mkstream=True)
 
 
-async def record(chunks: Iterable[list[Event]], finish: Callable[[], None]) -> None:
+async def record(chunks: Iterable[list[Event]], before_commit: Callable[[], None]) -> None:
     async with AsyncSession(engine) as session:
         for events in chunks:
             async with session.begin():
                 bodies = [{"wallet": event.wallet, **event.payload} for event in events]
                 await outbox.publish_batch(*bodies, queue=_STREAM, session=session)
-                finish()
+                before_commit()
 
 
 def relay() -> None:
@@ -79,15 +87,15 @@ def consume() -> None:
         for body in bodies:
             received(body)
         async with pool.connection() as connection:
-            given = [body["wallet"] for body in bodies], [body["amount"] for body in bodies]
-            await connection.execute(wallet.CREDIT_MANY, given)
+            parameters = [body["wallet"] for body in bodies], [body["amount"] for body in bodies]
+            await connection.execute(wallet.CREDIT_MANY, parameters)
 
     group: dict[str, Any] = {"group": _GROUP, "consumer": str(os.getpid())}
     if BATCH:
         bus.subscriber(stream=StreamSub(_STREAM, **group, batch=True, max_records=1000))(credit_many)
     else:
         handler = bus.subscriber(stream=StreamSub(_STREAM, **group), max_workers=_WORKERS)(credit)
-        bus.subscriber(stream=StreamSub(_STREAM, **group, min_idle_time=60_000))(handler)  # what one that died has left
+        bus.subscriber(stream=StreamSub(_STREAM, **group, min_idle_time=60_000))(handler)  # crash recovery
     uvloop.run(FastStream(bus, on_startup=[pool.open], after_shutdown=[pool.close], logger=None).run())
 
 

@@ -1,10 +1,11 @@
-"""nodii-outbox-dispatcher, and nodii-replica-consumer, which its documentation names as the other side.
+"""Adapter for nodii-outbox-dispatcher and its documented counterpart, nodii-replica-consumer.
 
-That keeps a copy of each row of another service, and has no handlers: a trigger on the copies does the UPDATE of the wallet, in the same
-transaction. A payment is a row of its own; a wallet as of some version is one row, which an older version does not replace.
+The consumer replicates rows and has no handlers, so a trigger on the replica table updates the wallet in the same
+transaction. Each payment is a separate row. Versioned events share one row per wallet, which older versions do not
+overwrite.
 
-Neither says how to be fast. Tuned: batches ten times larger, looked for every 10 ms instead of 500, and uvloop. The consumer has
-nothing to tune: one works at a stream at a time.
+Neither library gives tuning advice. Tuned: batches ten times as large, a poll interval of 10 ms instead of 500 ms, and
+uvloop. The consumer cannot be tuned, because only one reads a stream at a time.
 """
 
 from __future__ import annotations
@@ -32,13 +33,14 @@ from nodii_replica_consumer import (
 )
 
 from benchmarks.peers import wallet
-from benchmarks.peers.words import TUNED, Event, main, received
+from benchmarks.peers.cli import TUNED, Event, main, received
 
 _SERVICE, _STREAM, _TOPIC = "wallet", "pay.payment", "pay.payment.received.v1"
 _RELAY: dict[str, Any] = {"batch_size": 500, "poll_ms": 10} if TUNED else {}
-_COPIES = f"""
+_REPLICA_SCHEMA = f"""
     CREATE TABLE payment_replica (
-        id text PRIMARY KEY, wallet text NOT NULL, amount bigint NOT NULL, source_entity_version bigint NOT NULL, replicated_at timestamptz
+        id text PRIMARY KEY, wallet text NOT NULL, amount bigint NOT NULL, source_entity_version bigint NOT NULL,
+        replicated_at timestamptz
     );
     CREATE FUNCTION credit() RETURNS trigger LANGUAGE plpgsql AS
         $$ BEGIN {wallet.CREDIT % ("NEW.amount", "NEW.wallet")}; RETURN NULL; END $$;
@@ -52,19 +54,19 @@ _RECORD = """
 
 def setup() -> None:
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
-        wallet.make(connection)
-        for script in (get_outbox_dispatcher_migration_sql(), get_replica_consumer_migration_sql(), _COPIES):
+        wallet.reset_wallets(connection)
+        for script in (get_outbox_dispatcher_migration_sql(), get_replica_consumer_migration_sql(), _REPLICA_SCHEMA):
             connection.execute(script)
-    # The consumer would make it at its first start, and miss what was there before.
+    # A consumer that creates the group itself would skip existing entries.
     redis.Redis.from_url(os.environ["REDIS_URL"]).xgroup_create(_STREAM, f"{_SERVICE}:{_STREAM}", "0", mkstream=True)
 
 
-def record(chunks: Iterable[list[Event]], finish: Callable[[], None]) -> None:
+def record(chunks: Iterable[list[Event]], before_commit: Callable[[], None]) -> None:
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
         for events in chunks:
             with connection.transaction(), connection.cursor() as cursor:
                 cursor.executemany(_RECORD, [_row(event) for event in events])
-                finish()
+                before_commit()
 
 
 def _row(event: Event) -> tuple[object, ...]:
@@ -87,26 +89,33 @@ async def consume() -> None:
         client = redis.asyncio.Redis.from_url(os.environ["REDIS_URL"])
         init_replica_consumer(service_name=_SERVICE, redis=client, pg_pool=pool)
         replica = define_replica(
-            service_name=_SERVICE, replica_table="payment_replica", primary_key=["id"], source_stream=_STREAM, topics=[_TOPIC],
-            aggregate_kinds=["Payment"], to_row=_copy,
-        )  # fmt: skip
+            service_name=_SERVICE,
+            replica_table="payment_replica",
+            primary_key=["id"],
+            source_stream=_STREAM,
+            topics=[_TOPIC],
+            aggregate_kinds=["Payment"],
+            to_row=_replica_row,
+        )
         running = await start_replica_consumer([replica])
         await _sigterm()
         await running.stop()
 
 
-def _copy(event: ReplicationEvent) -> dict[str, Any]:
+def _replica_row(event: ReplicationEvent) -> dict[str, Any]:
     received(event.payload)
     return {
-        "id": event.aggregate_id, "wallet": event.payload["wallet"], "amount": event.payload["amount"],
+        "id": event.aggregate_id,
+        "wallet": event.payload["wallet"],
+        "amount": event.payload["amount"],
         "source_entity_version": event.entity_version,
-    }  # fmt: skip
+    }
 
 
 async def _sigterm() -> None:
-    asked = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asked.set)
-    await asked.wait()
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    await stop.wait()
 
 
 if __name__ == "__main__":

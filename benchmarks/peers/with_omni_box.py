@@ -1,8 +1,10 @@
-"""omni-box with its PostgreSQL extra. It brings an adapter for Kafka only: the two for a Redis stream are written here, as its protocols have it.
+"""omni-box adapter for PostgreSQL. The library supports only Kafka, so its protocols are implemented for Redis here.
 
-By default its loop for the publisher, and its typical consumer, which does an event a transaction. Tuned: larger batches, looked for more
-often, on uvloop, two publishers, which share the work by SKIP LOCKED; and the consumer that its guide has for much work and for retries:
-eight write to the inbox what they read, and acknowledge it, and one does what is there, many events a transaction.
+Defaults: its standard publisher loop and a consumer with one transaction per event.
+
+Tuned: larger batches, a shorter poll interval, uvloop, and two publishers that share work through SKIP LOCKED. The
+consumer follows its guide for high volume and retries: eight readers store events in the inbox and acknowledge them,
+and one worker processes the inbox in batches.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase
 
 from benchmarks.peers import wallet
-from benchmarks.peers.words import TUNED, Event, main, received
+from benchmarks.peers.cli import TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _PUBLISHERS, _BATCH, _IDLE_SECONDS = (2, 1000, 0.01) if TUNED else (1, 100, 1.0)
@@ -69,28 +71,33 @@ structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.
 
 async def setup() -> None:
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
-        wallet.make(connection)
+        wallet.reset_wallets(connection)
     async with engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)
     await client.xgroup_create(_STREAM, _GROUP, "0", mkstream=True)
 
 
-async def record(chunks: Iterable[list[Event]], finish: Callable[[], None]) -> None:
+async def record(chunks: Iterable[list[Event]], before_commit: Callable[[], None]) -> None:
     domain = OmniBoxDomainService()
     for events in chunks:
         rows = [
             domain.create_outbox_event(
-                "wallet", uuid.uuid5(uuid.NAMESPACE_OID, event.wallet), "payment.received", _STREAM, event.wallet,
-                {"wallet": event.wallet, **event.payload}, idempotency_key=str(event.id),
+                "wallet",
+                uuid.uuid5(uuid.NAMESPACE_OID, event.wallet),
+                "payment.received",
+                _STREAM,
+                event.wallet,
+                {"wallet": event.wallet, **event.payload},
+                idempotency_key=str(event.id),
             )
             for event in events
-        ]  # fmt: skip
+        ]
         async with session_factory() as session, session.begin():
             await PostgresOutboxRepository(session, model_class=Outbox).bulk_create(rows)
-            finish()
+            before_commit()
 
 
-# --- the relay -----------------------------------------------------------------------------------------------------------
+# Relay.
 
 
 class Publisher(EventPublisher):
@@ -113,7 +120,7 @@ async def _publish(name: str, stop: asyncio.Event) -> None:
             await asyncio.sleep(_IDLE_SECONDS)
 
 
-# --- the consumer --------------------------------------------------------------------------------------------------------
+# Consumer.
 
 
 class Entry(AckHandle):
@@ -125,7 +132,7 @@ class Entry(AckHandle):
 
 
 class Stream(EventConsumer):
-    """What nobody acknowledged for half a minute is read again, whoever had it."""
+    """A stream reader that also reclaims entries pending for 30 seconds, from any consumer."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -148,9 +155,12 @@ class Stream(EventConsumer):
                 self._read.extend(entries)
         number, fields = self._read.popleft()
         return ConsumedMessage(
-            fields[b"event_id"].decode(), _STREAM, fields[b"event_type"].decode(), orjson.loads(fields[b"payload"]),
+            fields[b"event_id"].decode(),
+            _STREAM,
+            fields[b"event_type"].decode(),
+            orjson.loads(fields[b"payload"]),
             ack_handle=Entry(number),
-        )  # fmt: skip
+        )
 
 
 class Transactions:
@@ -165,8 +175,8 @@ async def _credit(event: InboxEvent, repository: Any) -> None:
     await repository.session.execute(_CREDIT, event.payload)
 
 
-async def _credit_of_many(event: InboxEvent, repository: Any) -> None:
-    async with repository.session.begin_nested():  # one that PostgreSQL refuses does not end the others' transaction
+async def _credit_in_savepoint(event: InboxEvent, repository: Any) -> None:
+    async with repository.session.begin_nested():  # a savepoint keeps one failure from aborting the batch
         await _credit(event, repository)
 
 
@@ -189,15 +199,15 @@ async def consume() -> None:
 async def _work(name: str, stop: asyncio.Event) -> None:
     while not stop.is_set():
         async with Transactions().transaction() as repository:
-            result = await create_inbox_processor(repository, _credit_of_many).process_batch(name, _BATCH)
+            result = await create_inbox_processor(repository, _credit_in_savepoint).process_batch(name, _BATCH)
         if not result.processed_event_ids:
             await asyncio.sleep(_IDLE_SECONDS)
 
 
 def _sigterm() -> asyncio.Event:
-    asked = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asked.set)
-    return asked
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    return stop
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Ours. Tuned, as its pages on handlers and on many workers have it: the handler returns its last statement, and there is a process a core.
+"""Adapter for this project. Tuned as documented: the handler returns `Execute`, with one process per core.
 
-With a number only: so many jobs are put into a queue, without an outbox, as the others' of the suite ``jobs`` are.
+A numeric argument enqueues that many jobs directly, without an outbox, like the other adapters of the ``jobs`` suite.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 import psycopg
 
-from benchmarks.peers import wallet, words
+from benchmarks.peers import cli, wallet
 from consumer import Consumer, Envelope, Execute, Order
 from outbox import Event, Job, record
 from outbox.jobs import enqueue
@@ -26,27 +26,27 @@ jobs = Consumer("jobs", queues=["jobs"])
 
 
 def credit(event: Envelope, connection: psycopg.Connection[Any]) -> None:
-    words.received(event.payload)
+    cli.received(event.payload)
     connection.execute(wallet.CREDIT, (event.payload["amount"], event.key))
 
 
-def credit_last(event: Envelope, connection: psycopg.Connection[Any]) -> Execute:
-    words.received(event.payload)
+def credit_deferred(event: Envelope, connection: psycopg.Connection[Any]) -> Execute:
+    cli.received(event.payload)
     return Execute(wallet.CREDIT, (event.payload["amount"], event.key))
 
 
 def credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any]) -> None:
     for event in events:
-        words.received(event.payload)
+        cli.received(event.payload)
     connection.execute(
         wallet.CREDIT_MANY, ([event.key for event in events], [event.payload["amount"] for event in events])
     )
 
 
-if words.BATCH:
+if cli.BATCH:
     payments.on_batch("payment.received", raw=True)(credit_many)
 else:
-    payments.on("payment.received", raw=True)(credit_last if words.TUNED else credit)
+    payments.on("payment.received", raw=True)(credit_deferred if cli.TUNED else credit)
 payments.on("wallet.changed", raw=True, order=Order.LATEST)(credit)
 
 
@@ -59,18 +59,18 @@ def _setup() -> None:
     schema.upgrade(_DATABASE, "outbox")
     schema.upgrade(_DATABASE, "consumer")
     with psycopg.connect(_DATABASE) as connection:
-        wallet.make(connection)
+        wallet.reset_wallets(connection)
 
 
-def _record(chunks: Iterable[list[words.Event]], finish: Callable[[], None]) -> None:
+def _record(chunks: Iterable[list[cli.Event]], before_commit: Callable[[], None]) -> None:
     with psycopg.connect(_DATABASE) as connection:
         for events in chunks:
             with connection.transaction():
                 record(connection, *map(_event, events))
-                finish()
+                before_commit()
 
 
-def _event(event: words.Event) -> Event:
+def _event(event: cli.Event) -> Event:
     kind = "payment.received" if event.version is None else "wallet.changed"
     return Event(
         topic="payments", type=kind, payload=event.payload, key=event.wallet, version=event.version, id=event.id
@@ -82,19 +82,19 @@ def _relay() -> None:
 
 
 def _consume() -> None:
-    processes = len(os.sched_getaffinity(0)) if words.TUNED else 1
+    processes = len(os.sched_getaffinity(0)) if cli.TUNED else 1
     command = ["consumer", "run", f"{__spec__.name}:payments", "--processes", str(processes), "--log-level", "warning"]
     os.execvp(command[0], command)
 
 
 def _enqueue(count: int) -> None:
     transport = ListTransport.from_url(_REDIS)
-    made = [
+    pending = [
         Job(queue="jobs", type="credit", key=key, payload={"amount_halala": amount, "note": note})
         for key, amount, note in wallet.jobs(count)
     ]
-    for start in range(0, len(made), 1000):
-        enqueue(transport, *made[start : start + 1000])
+    for start in range(0, len(pending), 1000):
+        enqueue(transport, *pending[start : start + 1000])
     transport.close()
 
 
@@ -102,4 +102,4 @@ if __name__ == "__main__":
     if sys.argv[1].isdigit():
         _enqueue(int(sys.argv[1]))
     else:
-        words.main(setup=_setup, record=_record, relay=_relay, consume=_consume)
+        cli.main(setup=_setup, record=_record, relay=_relay, consume=_consume)

@@ -1,4 +1,4 @@
-"""PgQueuer, with asyncpg: a connection for its manager, and a pool for the jobs."""
+"""PgQueuer adapter, with one asyncpg connection for the manager and a pool for jobs."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ _CREDIT = wallet.CREDIT % ("$1", "$2")
 
 @asynccontextmanager
 async def worker() -> AsyncIterator[PgQueuer]:
-    """For ``pgq run``."""
+    """Create the queue for ``pgq run``."""
     queue = PgQueuer(AsyncpgDriver(await asyncpg.connect(os.environ["DATABASE_URL"])))
     async with asyncpg.create_pool(os.environ["DATABASE_URL"], min_size=8, max_size=8) as pool:
 
@@ -39,8 +39,8 @@ async def _enqueue(count: int) -> None:
         await queries.optimize_autovacuum()
     jobs = [json.dumps(arguments).encode() for arguments in wallet.jobs(count)]
     for start in range(0, count, 1000):
-        some = jobs[start : start + 1000]
-        await queries.enqueue(["credit"] * len(some), some, [0] * len(some))
+        batch = jobs[start : start + 1000]
+        await queries.enqueue(["credit"] * len(batch), batch, [0] * len(batch))
 
 
 if __name__ == "__main__":

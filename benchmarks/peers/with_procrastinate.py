@@ -1,4 +1,4 @@
-"""Procrastinate. Its jobs are coroutines, so a process has a pool of connections for them, beside the library's own."""
+"""Procrastinate adapter. Jobs are coroutines and use a connection pool separate from the library's."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ pool = AsyncConnectionPool(os.environ["DATABASE_URL"], min_size=8, max_size=8, k
 
 @app.task(name="credit")
 async def credit(wallet_id: str, amount_halala: int, note: str) -> None:
-    await pool.open()  # once
+    await pool.open()  # no effect if already open
     async with pool.connection() as connection:
         await connection.execute(wallet.CREDIT, (amount_halala, wallet_id))
 

@@ -1,4 +1,4 @@
-"""RQ. Its worker classes are here, so that a worker imports the job before it forks, as its performance notes advise."""
+"""RQ adapter. Re-exporting the worker classes makes workers import the job before forking, as RQ recommends."""
 
 import os
 import sys
@@ -12,6 +12,6 @@ __all__ = ["SimpleWorker", "Worker"]
 
 if __name__ == "__main__":
     queue = Queue("jobs", connection=Redis.from_url(os.environ["REDIS_URL"]))
-    waiting = [Queue.prepare_data(credit, arguments) for arguments in jobs(int(sys.argv[1]))]
-    for start in range(0, len(waiting), 500):
-        queue.enqueue_many(waiting[start : start + 500])
+    prepared = [Queue.prepare_data(credit, arguments) for arguments in jobs(int(sys.argv[1]))]
+    for start in range(0, len(prepared), 500):
+        queue.enqueue_many(prepared[start : start + 500])

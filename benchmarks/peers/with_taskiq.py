@@ -1,4 +1,4 @@
-"""taskiq, with the broker of taskiq-redis that acknowledges. Its jobs are coroutines, so a process has a pool of connections."""
+"""taskiq adapter, using the Redis broker that supports acknowledgements and one connection pool per process."""
 
 import asyncio
 import os

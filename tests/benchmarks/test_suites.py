@@ -1,0 +1,119 @@
+"""Run the suites at small sizes, without installing other libraries."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from benchmarks import consumer, growth, guard, jobs, latency, outboxes, relay, report, writer
+from benchmarks.measure import Bench
+from benchmarks.peers import environments
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.long
+
+PYTHON_WITH_FAILING_PIP = """#!/bin/sh
+if [ "$2" = venv ]; then mkdir -p "$4/bin" && ln -sf "$0" "$4/bin/python"; exit; fi
+echo "no distribution for $5" >&2
+exit 1
+"""
+
+
+@pytest.fixture
+def _failing_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stub the interpreter, because creating a real virtual environment takes seconds."""
+    python = tmp_path / "python"
+    python.write_text(PYTHON_WITH_FAILING_PIP)
+    python.chmod(0o755)
+    monkeypatch.setattr(environments, "_python", lambda _: str(python))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+
+
+def assert_labels_match_recorded_results(bench: Bench, suite: str) -> None:
+    labels = {measurement.label for measurement in bench.measurements}
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())["suites"][suite]["sides"]
+    assert labels == {row["what"] for row in published}
+    assert labels >= set(json.loads(guard.RATIOS.read_text()).get(suite, ()))
+
+
+@pytest.mark.usefixtures("_failing_pip")
+def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "_SETTLE_SECONDS", 0.1)
+    bench.events = 2000  # enough work for several CPU clock ticks
+    jobs.run(bench, (jobs.OURS, jobs.Variant("absent", "with_rq", ("no-such-library",), "rq", 1000)))
+    ours, absent = bench.measurements
+    assert (ours.events, ours.note, ours.role) == (1200, "", "")
+    assert ours.rate == 1200 / ours.seconds
+    assert min(ours.seconds, ours.postgres_cpu, ours.process_cpu) > 0, ours
+    assert (absent.events, absent.rate) == (0, 0.0)
+    assert "no-such-library" in absent.note
+
+
+@pytest.mark.usefixtures("_failing_pip")
+def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"_SETTLE_SECONDS": 0.1, "_WARMUP_EVENTS": 2, "_STALL_SECONDS": 60}.items():
+        monkeypatch.setattr(outboxes, name, value)
+    monkeypatch.setenv("CONSUMER_BATCH_SIZE", "5")  # many commits, so that polling observes partial progress
+    absent = environments.Library("with_rq", ("no-such-library",))
+    events = {"draining": 500, "consuming": 500, "latency": 10}
+    outboxes.run(bench, (outboxes.Variant("ours", outboxes.OURS, events), outboxes.Variant("absent", absent, events)))
+    results = {measurement.label: measurement for measurement in bench.measurements}
+    for task in events:
+        assert "no-such-library" in results[f"{task}: absent"].note
+        assert results[f"{task}: ours"].note == ""
+    assert 0 < results["consuming: ours"].events < 500  # the first observed events precede the timed interval
+    assert results["latency: ours"].events == 10
+    assert 0 < results["latency: ours"].details["p50_ms"] <= results["latency: ours"].details["p99_ms"]
+
+
+def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer, "_WARMUP_EVENTS", 2)
+    monkeypatch.setattr(consumer, "tune_gc", lambda: None)  # it would affect later tests in this process
+    consumer.run(bench)
+    assert_labels_match_recorded_results(bench, "consumer")
+    results = {measurement.label: measurement for measurement in bench.measurements}
+    rows = {row["what"]: row for row in report.summary([bench.measurements, bench.measurements])}
+    for group, name in (("ORM handler", "worker"), ("1 ms network delay", "worker, Execute")):
+        ratio = results[f"{group}: {name}"].rate / results[f"{group}: hand-written"].rate
+        assert rows[f"{group}: {name}"]["ratio"]["median"] == pytest.approx(ratio, rel=0.01)
+    assert rows["1 ms network delay: hand-written"]["round_trip_ms"] >= 1
+    label = "concurrent application: hand-written"
+    assert 0 < rows[label]["p50_ms"] <= rows[label]["p99_ms"]
+    assert rows[label]["total_deadlocks"] == 0
+    assert rows[label]["total_transfers"] == 2 * results[label].details["total_transfers"]
+
+
+def test_latency_reports_percentiles_for_each_rate(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in {
+        "_SECONDS": 0.6,  # the seeded arrivals must include two events at the lowest rate
+        "_IDLE_SECONDS": 0.1,
+        "_WARMUP_SECONDS": 0.2,
+        "_STARTUP_SECONDS": 0,
+    }.items():
+        monkeypatch.setattr(latency, name, seconds)
+    latency.run(bench)
+    assert_labels_match_recorded_results(bench, "latency")
+    idle, *loaded = bench.measurements
+    assert idle.details["valkey_commands_per_second"] > 0
+    for result in loaded:
+        assert result.events > 0
+        assert 0 < result.details["p50_ms"] <= result.details["p95_ms"] <= result.details["p99_ms"]
+
+
+def test_growth_is_measured_in_pairs(bench: Bench) -> None:
+    bench.events = 20
+    growth.run(bench)
+    assert all(measurement.rate for measurement in bench.measurements)
+    pairs = zip(bench.measurements[::2], bench.measurements[1::2], strict=True)
+    assert {(small.role, large.role) for small, large in pairs} == {("baseline", "")}
+
+
+@pytest.mark.parametrize("suite", [relay, writer])
+def test_every_recorded_variant_is_measured(bench: Bench, monkeypatch: pytest.MonkeyPatch, suite: ModuleType) -> None:
+    monkeypatch.setattr(writer, "_SLICES", 1)
+    suite.run(bench)
+    assert_labels_match_recorded_results(bench, suite.__name__.removeprefix("benchmarks."))
+    assert all(measurement.rate for measurement in bench.measurements)
