@@ -1,6 +1,6 @@
-"""Relays and consumers with the one thing taken out that a promise rests on: ``python -m tests.faults.sabotage WHAT…``.
+"""Run a relay or consumer with safeguards removed: ``python -m tests.faults.sabotage NAME...``.
 
-The soak has to complain about each of them, or it proves nothing. Each does its work, wrongly, and none just stops.
+The proofs must detect each sabotage. A sabotaged process keeps running and produces wrong results.
 """
 
 from __future__ import annotations
@@ -10,149 +10,171 @@ import random
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Envelope
-from consumer.ledger import Entity, Ledger
+from consumer.ledger import Entity
+from consumer.ledger.processed import ProcessedMessages
+from consumer.ledger.versions import Versions
 from consumer.processing.runner import Runner
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import relay as relays
-from outbox.relay import Relay
+from outbox.relay import Relay, loop, sealer
+from outbox.relay.catch_up import CatchUp
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.publisher import Publisher
 from outbox.settings import RelaySettings
-from outbox.store import BEGINNING, Store, Window
+from outbox.store import BEGINNING, Window
+from outbox.store.batches import BatchQueries
+from outbox.store.epochs import EpochQueries
+from outbox.store.windows import WindowQueries
 from outbox.transport import StreamTransport
-from outbox.transport.redis.relayed import Script
-from tests.faults.soak.handlers import consumer, note_effect
+from outbox.transport.redis.scripts import Script
+from tests.faults.soak import handlers
+
+#: Active patches. Closing the stack restores the original code.
+patches = ExitStack()
+
+
+def _patch(target: object, name: str, replacement: object) -> None:
+    """Replace an attribute. Raises AttributeError if it does not exist."""
+    patches.enter_context(mock.patch.object(target, name, replacement))
 
 
 def acknowledges_first() -> None:
-    """What is read is acknowledged before it is processed: lost when the process dies in between."""
+    """Acknowledge deliveries before processing them, so that a crash loses them."""
     read = StreamTransport.read
 
-    def at_once(self: StreamTransport, group: str, *arguments: Any) -> Any:
-        found = read(self, group, *arguments)
-        self.ack(group, found)
-        return found
+    def read_and_acknowledge(self: StreamTransport, group: str, *arguments: Any) -> Any:
+        deliveries = read(self, group, *arguments)
+        self.ack(group, deliveries)
+        return deliveries
 
-    StreamTransport.read = at_once  # type: ignore[method-assign]
+    _patch(StreamTransport, "read", read_and_acknowledge)
 
 
 def _disable_chained_claims() -> None:
-    """Route every event through `Ledger.claim` and `Ledger.lock_versions`, so that one patch covers all events."""
-    Transactions._opening = lambda *_: []  # type: ignore[method-assign]
+    """Route every event through `ProcessedMessages.claim` and `Versions.lock`, so that one patch covers all events."""
+    _patch(Transactions, "_opening", lambda *_: [])
 
 
 def _misread_versions(change: Callable[[int], int | None]) -> None:
     _disable_chained_claims()
-    lock_versions = Ledger.lock_versions
+    lock = Versions.lock
 
     def misread(*arguments: Any) -> dict[Entity, int | None]:
-        return {entity: version and change(version) for entity, version in lock_versions(*arguments).items()}
+        return {entity: version and change(version) for entity, version in lock(*arguments).items()}
 
-    Ledger.lock_versions = misread  # type: ignore[method-assign,assignment]
+    _patch(Versions, "lock", misread)
 
 
 def skips_barrier() -> None:
     """Acknowledge asynchronous commits without flushing or checking them."""
-    Runner._confirm = lambda *_, **__: False  # type: ignore[method-assign]
+    _patch(Runner, "_confirm", lambda *_, **__: None)
 
 
 def skips_row_check() -> None:
-    """The barrier flushes, but does not notice commits that PostgreSQL has lost."""
+    """Flush at the barrier, but ignore commits that PostgreSQL has lost."""
     confirm, barrier = Runner._confirm, Transactions.barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
-    Runner._confirm = lambda self, items, **_: confirm(self, items)  # type: ignore[method-assign]
-    Transactions.barrier = lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids)  # type: ignore[method-assign]
+    _patch(Runner, "_confirm", lambda self, items, **_: confirm(self, items))
+    _patch(Transactions, "barrier", lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids))
 
 
 def keeps_no_ledger() -> None:
-    """The row of an event is never inserted."""
+    """Never insert ledger rows."""
     _disable_chained_claims()
     skips_barrier()  # it would report the missing rows
-    Ledger.claim = lambda _self, _connection, ids, *_: set(ids)  # type: ignore[method-assign,assignment]
+    _patch(ProcessedMessages, "claim", lambda _self, _connection, ids, *_: set(ids))
 
 
 def forgets_duplicates() -> None:
-    """The row of an event is inserted, and nobody looks whether it was there before."""
+    """Insert ledger rows, but ignore conflicts."""
     _disable_chained_claims()
-    claim = Ledger.claim
+    claim = ProcessedMessages.claim
 
-    def all_of_them(self: Ledger, connection: Any, ids: Any, *patience: Any) -> Any:
-        claim(self, connection, ids, *patience)
+    def claim_all(self: ProcessedMessages, connection: Any, ids: Any, *arguments: Any) -> Any:
+        claim(self, connection, ids, *arguments)
         return set(ids)
 
-    Ledger.claim = all_of_them  # type: ignore[method-assign]
+    _patch(ProcessedMessages, "claim", claim_all)
 
 
 def forgets_versions() -> None:
-    """Applies whatever comes, in an order that many consumers might have: what stands first is not always processed first."""
+    """Ignore stored versions, and shuffle deliveries to simulate concurrent workers."""
     _misread_versions(lambda _: None)
     read = StreamTransport.read
 
-    def in_any_order(self: StreamTransport, *arguments: Any) -> Any:
-        found = read(self, *arguments)
-        random.shuffle(found)
-        return found
+    def read_shuffled(self: StreamTransport, *arguments: Any) -> Any:
+        deliveries = read(self, *arguments)
+        random.shuffle(deliveries)
+        return deliveries
 
-    StreamTransport.read = in_any_order  # type: ignore[method-assign]
+    _patch(StreamTransport, "read", read_shuffled)
 
 
 def applies_versions_again() -> None:
-    """A version is applied if it is as new as the one before it, not only if it is newer."""
+    """Also apply an event whose version equals the stored version."""
     _misread_versions(lambda version: version - 1)
 
 
-def reads_then_writes(event: Envelope, session: Session) -> None:
-    """What handlers do that trust in being alone: two at once, and one's amount is gone."""
-    note_effect(event, session)
-    row = {"key": event.key}
-    balance = session.scalar(text("SELECT amount FROM public.balances WHERE key = :key"), row)
-    time.sleep(0.01)  # as one who asks another service: the two meet for certain
-    row["amount"] = (balance or 0) + event.payload["amount"]
-    session.execute(
-        text(
-            "INSERT INTO public.balances VALUES (:key, :amount) "
-            "ON CONFLICT (key) DO UPDATE SET amount = excluded.amount"
-        ),
-        row,
-    )
+def reads_then_writes() -> None:
+    """Give the soak test a handler that loses concurrent updates."""
+
+    def credit(event: Envelope, session: Session) -> None:
+        handlers.record_effect(event, session)
+        row = {"key": event.key}
+        balance = session.scalar(text("SELECT amount FROM public.balances WHERE key = :key"), row)
+        time.sleep(0.01)  # widens the race
+        row["amount"] = (balance or 0) + event.payload["amount"]
+        session.execute(
+            text(
+                "INSERT INTO public.balances VALUES (:key, :amount) "
+                "ON CONFLICT (key) DO UPDATE SET amount = excluded.amount"
+            ),
+            row,
+        )
+
+    _patch(handlers, "ledger", handlers.consumer(credit))
 
 
 def polls_by_last_position() -> None:
-    """What most outboxes do: everything visible above the last position."""
+    """Read visible rows above the last position, which skips transactions that commit late."""
 
-    def advance(self: Store, connection: Any, window: Window) -> Window:
+    def advance(self: WindowQueries, connection: Any, window: Window) -> Window:
         row = connection.execute("SELECT pg_current_snapshot()::text, max(position) FROM public.outbox").fetchone()
         return Window(BEGINNING, row[0], window.after, open=(row[1] or 0) > window.after)
 
-    def look(self: Store, connection: Any, window: Window, *most: int) -> tuple[Window, Any, bool]:
+    def poll(self: WindowQueries, connection: Any, window: Window, *limits: int) -> tuple[Window, Any, bool]:
         window = advance(self, connection, window)
-        return window, *(self.page(connection, window, *most) if window.open else ([], True))
+        return window, *(self.page(connection, window, *limits) if window.open else ([], True))
 
-    Store.advance, Store.look = advance, look  # type: ignore[method-assign]
+    _patch(WindowQueries, "advance", advance)
+    _patch(WindowQueries, "poll", poll)
 
 
 def publishes_backwards() -> None:
-    """The newest of a batch first."""
-    by_stream = relays._by_stream
+    """Publish each batch in reverse order."""
+    group_by_stream = sealer.group_by_stream
 
     def backwards(*arguments: Any) -> Any:
-        time.sleep(0.2)  # so that the next batch has some of one key
-        return {stream: rows[::-1] for stream, rows in by_stream(*arguments).items()}
+        time.sleep(0.2)  # lets the next batch collect several events per key
+        return {stream: rows[::-1] for stream, rows in group_by_stream(*arguments).items()}
 
-    relays._by_stream = backwards
+    _patch(sealer, "group_by_stream", backwards)
 
 
 def publishes_before_it_seals() -> None:
-    """The batch is in the stream a moment before the database has it."""
-    seal, publish = Store.seal, Relay._publish
+    """Publish each batch before committing it."""
+    seal, publish = BatchQueries.seal, Publisher.publish
 
-    def begin(self: Store, connection: Any, *arguments: Any) -> Any:
+    def seal_uncommitted(self: BatchQueries, connection: Any, *arguments: Any) -> Any:
         connection.execute("BEGIN")
         try:
             return seal(self, connection, *arguments)
@@ -160,41 +182,43 @@ def publishes_before_it_seals() -> None:
             connection.execute("ROLLBACK")
             raise
 
-    def publish_and_seal(self: Relay, *arguments: Any) -> None:
+    def publish_and_commit(self: Publisher, *arguments: Any) -> None:
         publish(self, *arguments)
         time.sleep(0.1)
-        self._connect().execute("COMMIT")
+        self._context.connect().execute("COMMIT")
 
-    Store.seal, Relay._publish = begin, publish_and_seal  # type: ignore[method-assign]
-    relays._AHEAD = 0  # type: ignore[misc]  # what is at work beside it would be in the same transaction
+    _patch(BatchQueries, "seal", seal_uncommitted)
+    _patch(Publisher, "publish", publish_and_commit)
+    _patch(loop, "_SEAL_AHEAD", 0)  # the sealing thread would join the open transaction
 
 
-def publishes_anywhere() -> None:
-    """Without a look at the marker, so that nobody sees what the stream has lost."""
+def ignores_markers() -> None:
+    """Publish without comparing the marker, so that data loss in Redis goes undetected."""
     script = StreamTransport._PUBLISH.text.replace("current ~= ARGV[1] or ", "")
     assert script != StreamTransport._PUBLISH.text
-    StreamTransport._PUBLISH = Script(script, hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest())
+    digest = hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
+    _patch(StreamTransport, "_PUBLISH", Script(script, digest))
 
 
 def ignores_epochs() -> None:
-    """Takes a batch for its own that was published before PostgreSQL went back."""
-    Store.epoch = lambda *_: 1  # type: ignore[method-assign]
-    Store.follow_timeline = lambda *_: False  # type: ignore[method-assign]
-    Relay._compare_epochs = lambda *_: None  # type: ignore[method-assign]
-    Relay._knows = lambda *_: True  # type: ignore[method-assign]
+    """Trust markers of batches that PostgreSQL lost in a failover."""
+    _patch(EpochQueries, "current", lambda *_: 1)
+    _patch(EpochQueries, "follow_timeline", lambda *_: False)
+    _patch(EpochTracker, "verify", lambda *_: None)
+    _patch(EpochTracker, "is_known", lambda *_: True)
 
 
-def trusts_strangers() -> None:
-    """Entries that were deleted are not published again."""
-    Relay._replace_missing = lambda *_: None  # type: ignore[method-assign]
+def ignores_deletions() -> None:
+    """Do not republish entries that another client deleted."""
+    _patch(CatchUp, "replace_missing", lambda *_: None)
 
 
 RELAYS = {
     "polls-by-last-position": polls_by_last_position,
     "publishes-backwards": publishes_backwards,
-    "trusts-strangers": trusts_strangers,
+    "ignores-deletions": ignores_deletions,
     "publishes-before-it-seals": publishes_before_it_seals,
-    "publishes-anywhere": publishes_anywhere,
+    "ignores-markers": ignores_markers,
     "ignores-epochs": ignores_epochs,
 }
 CONSUMERS = {
@@ -205,17 +229,25 @@ CONSUMERS = {
     "forgets-duplicates": forgets_duplicates,
     "forgets-versions": forgets_versions,
     "applies-versions-again": applies_versions_again,
+    "reads-then-writes": reads_then_writes,
 }
+#: Name of the control run, which changes nothing.
+CONTROL = "none"
 
 
-def main(whats: Sequence[str]) -> None:
-    for what in whats:
-        (RELAYS | CONSUMERS).get(what, lambda: None)()
-    if RELAYS.keys() & whats:
+def apply(name: str) -> None:
+    """Apply a sabotage to this process. Raises KeyError for an unknown name."""
+    if name != CONTROL:
+        (RELAYS | CONSUMERS)[name]()
+
+
+def main(names: Sequence[str]) -> None:
+    for name in names:
+        apply(name)
+    if RELAYS.keys() & names:
         Relay(RelaySettings()).run()
-        return
-    made = consumer(reads_then_writes) if "reads-then-writes" in whats else consumer()
-    Worker(made, ConsumerSettings()).run()
+    else:
+        Worker(handlers.ledger, ConsumerSettings()).run()
 
 
 if __name__ == "__main__":

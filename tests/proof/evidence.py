@@ -1,4 +1,4 @@
-"""What the proofs found when they last ran: ``docs/explanation/evidence.json``, from which the page beside it has its figures."""
+"""Store the latest proof results in ``docs/explanation/evidence.json``, the source of the evidence page."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ RESULTS = ROOT / "docs/explanation/evidence.json"
 
 
 def record(name: str, figures: dict[str, Any]) -> None:
-    """Put the figures of a whole run in the place of its last one's.
+    """Replace a proof's stored results.
 
     Args:
-        name: Of the Make target that repeats it: ``crash-points``.
-        figures: Names in words, as a reader of the page shall see them, with numbers or texts: ``{"scenarios": 14, "failures": 0}``.
+        name: The Make target, such as ``crash-points``.
+        figures: Values by the label shown on the page, such as ``{"scenarios": 14, "failures": 0}``.
     """
     results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     results[name] = {"date": datetime.date.today().isoformat(), **figures}

@@ -1,11 +1,11 @@
-"""Breaks what comes from outside, and sees that it is either taken or refused in order: ``make fuzz``.
+"""Check that malformed input is accepted or rejected cleanly: ``make fuzz``.
 
-Each input begins as a valid one, and is then broken: bytes, encodings, sizes, types, fields that are missing or there twice. An
-input is taken if everything that is done with it works, and refused if there is one of our errors, with a text that can be shown.
-Anything else is a failure: another exception, more than a few seconds, memory that grows. It is printed as a line for a test.
+Valid inputs are corrupted in their bytes, encoding, size, types or fields. Each must either work or raise a library
+error with a printable message. Any other exception, a timeout or memory growth is a failure. Failing inputs are printed
+as code for a regression test.
 
-The last part goes through a real consumer, PostgreSQL and Valkey: every entry must end as applied or as a dead letter, and the good
-ones between them are all applied, once.
+The last stage uses a real consumer, PostgreSQL and Valkey. Every entry must be processed or dead-lettered, and each
+valid entry must be applied exactly once.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ from outbox.envelope import MAX_NAME, MAX_VERSION, decode, is_queue
 from outbox.errors import InvalidEvent, SettingsError, UndecodableEntry
 from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings, RelaySettings
-from outbox.transport import stream as streams
-from tests.proof.evidence import failure_record as record_figures
+from outbox.transport.stream.replies import parse_deliveries
+from tests.proof.evidence import record as record_figures
 from tests.support.relay_harness import TOPIC, RelayHarness, ledger
 from tests.support.waiting import eventually
 
-#: No input may take longer.
-MOST_SECONDS = 5
-#: The process may grow by so much once it has seen a tenth of all inputs.
-MOST_BYTES = 64 << 20
+#: Timeout per input.
+TIMEOUT_SECONDS = 5
+#: Permitted memory growth after the first tenth of the inputs.
+MAX_GROWTH_BYTES = 64 << 20
 
 ID = "0190a3b2-7c11-7def-8a42-1f0c3d5e7a9b"
 
-# --- the ways in: each is called with an input, and raises nothing ---------------------------------------------------------
+# --- targets: each takes an input and must not raise ---
 
 
 @dataclass
@@ -98,8 +98,8 @@ workers.job("send")(nothing)
 
 
 def receive(stream: str, parts: Sequence[bytes]) -> None:
-    """A consumer reads an entry: what comes of it can be written to PostgreSQL, whatever it is."""
-    (delivery,) = streams._deliveries(stream, [(b"1-1", parts)])
+    """Decode a stream entry. The result must be storable in PostgreSQL."""
+    (delivery,) = parse_deliveries(stream, [(b"1-1", parts)])
     item = outcomes.decode(delivery, workers if is_queue(stream) else readers, outcomes.ProcessingLimits())
     if item.dead_letter:
         _must_be_storable(item.dead_letter.error)
@@ -113,7 +113,7 @@ def receive(stream: str, parts: Sequence[bytes]) -> None:
 
 
 def produce(kind: type[Event], fields: Mapping[str, Any]) -> None:
-    """A producer makes an event: it is refused, or arrives as it was."""
+    """Create an event. It must be rejected or survive a round trip unchanged."""
     try:
         event = kind(**fields)
     except InvalidEvent as error:
@@ -125,7 +125,7 @@ def produce(kind: type[Event], fields: Mapping[str, Any]) -> None:
 
 
 def configure(kind: type[RelaySettings] | type[ConsumerSettings], environment: Mapping[str, str]) -> None:
-    """A process starts with these variables."""
+    """Load settings from the environment. Errors must not reveal passwords."""
     before = dict(os.environ)
     os.environ.update(environment)
     try:
@@ -139,7 +139,7 @@ def configure(kind: type[RelaySettings] | type[ConsumerSettings], environment: M
 
 
 def command(program: str, words: Sequence[str]) -> None:
-    """Somebody types this; what it would do is not done."""
+    """Parse a command line without running the command."""
     context = None
     found, rest = _programs()[program], list(words)
     try:
@@ -149,7 +149,7 @@ def command(program: str, words: Sequence[str]) -> None:
                 _, found, rest = found.resolve_command(context, [*context._protected_args, *context.args])
             found.make_context(program, rest, parent=context)
     except (Exception, SystemExit) as error:
-        if not hasattr(error, "exit_code"):  # typer brings a copy of click, or not
+        if not hasattr(error, "exit_code"):  # some Typer versions vendor Click, so the class varies
             raise
         str(error)
 
@@ -160,7 +160,7 @@ def _programs() -> Mapping[str, Any]:
 
 
 def show(texts: Sequence[str | None], number: int, parts: Sequence[bytes]) -> None:
-    """An operator looks at a dead letter: nothing in it is a command to his terminal."""
+    """Format a dead letter. The output must not contain terminal control characters."""
     topic, kind, key, error = texts
     now = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
     letter = FailedMessage(
@@ -172,37 +172,50 @@ def show(texts: Sequence[str | None], number: int, parts: Sequence[bytes]) -> No
 
 
 def _must_be_storable(text: str) -> None:
-    """As PostgreSQL's text."""
+    """Assert that the string is valid as PostgreSQL text."""
     assert "\0" not in text.encode().decode()
 
 
-# --- inputs: valid ones, broken ----------------------------------------------------------------------------------------------
+# --- input generators ---
 
-#: Of which most have broken a parser somewhere.
-ODD = [
-    b"", b" ", b"\0", b"\xff\xfe", b"\xed\xa0\x80", b"\xc0\x80", "\u202e\u2028".encode(), "٣".encode(), "²".encode(), b"\x1b[2J", b"\r\n",
-    b"-1", b"+1", b"1_0", b"0x10", b"1e3", b"1e400", b"NaN", b"-Infinity", b"9" * 18, b"9" * 19, b"9" * 5000, b"18446744073709551616",
-    b"null", b"{}", b"[]", b'"\\ud800"', b'"\\u0000"', b'{"amount": 1, "amount": "2"}', b"[" * 3000, b'{"a":' * 3000, b"[1" + b"]" * 9,
-    b"0000-00-00T00:00:00Z", b"9999-12-31T23:59:59.999999-23:59", b"0001-01-01T00:00:00+23:59", b"2026-02-30", b"2026-01-01T25:00Z",
-    b"{" + ID.encode() + b"}", b"urn:uuid:" + ID.encode(), b"00000000-0000-0000-0000-000000000000", b"ffffffff-ffff-7fff-bfff-ffffffffffff",
-    b"application/json; charset=utf-16", b"APPLICATION/x+JSON", b"text/plain", b"x" * 201, b"x" * 70_000, "é".encode() * 101,
-    b"%s%n{0}", b"'; DROP TABLE outbox; --", b"s3cret", b"../../etc", b"queue/", b"a:b", b"{a}",
+#: Values that commonly break parsers.
+EDGE_CASES = [
+    b"", b" ", b"\0", b"\xff\xfe", b"\xed\xa0\x80", b"\xc0\x80", "\u202e\u2028".encode(), "٣".encode(), "²".encode(),
+    b"\x1b[2J", b"\r\n", b"-1", b"+1", b"1_0", b"0x10", b"1e3", b"1e400", b"NaN", b"-Infinity", b"9" * 18, b"9" * 19,
+    b"9" * 5000, b"18446744073709551616", b"null", b"{}", b"[]", b'"\\ud800"', b'"\\u0000"',
+    b'{"amount": 1, "amount": "2"}', b"[" * 3000, b'{"a":' * 3000, b"[1" + b"]" * 9, b"0000-00-00T00:00:00Z",
+    b"9999-12-31T23:59:59.999999-23:59", b"0001-01-01T00:00:00+23:59", b"2026-02-30", b"2026-01-01T25:00Z",
+    b"{" + ID.encode() + b"}", b"urn:uuid:" + ID.encode(), b"00000000-0000-0000-0000-000000000000",
+    b"ffffffff-ffff-7fff-bfff-ffffffffffff", b"application/json; charset=utf-16", b"APPLICATION/x+JSON", b"text/plain",
+    b"x" * 201, b"x" * 70_000, "é".encode() * 101, b"%s%n{0}", b"'; DROP TABLE outbox; --", b"s3cret", b"../../etc",
+    b"queue/", b"a:b", b"{a}",
 ]  # fmt: skip
 
 _ENTRY = {
-    b"data": b'{"amount":5,"street":"Elm","name":"Ann"}', b"id": ID.encode(), b"type": b"paid", b"subject": b"w1", b"version": b"7",
-}  # fmt: skip
+    b"data": b'{"amount":5,"street":"Elm","name":"Ann"}',
+    b"id": ID.encode(),
+    b"type": b"paid",
+    b"subject": b"w1",
+    b"version": b"7",
+}
 _MORE = {
-    b"datacontenttype": b"application/json", b"time": b"2026-01-02T03:04:05.678901Z", b"source": b"shop", b"batch": b"7:abcdef01",
-    b"traceparent": b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", b"specversion": b"1.0", b"runat": b"2026-01-02T03:04:05Z",
-    b"priority": b"high", b"lifo": b"1", b"tenant": b"t1",
-}  # fmt: skip
+    b"datacontenttype": b"application/json",
+    b"time": b"2026-01-02T03:04:05.678901Z",
+    b"source": b"shop",
+    b"batch": b"7:abcdef01",
+    b"traceparent": b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+    b"specversion": b"1.0",
+    b"runat": b"2026-01-02T03:04:05Z",
+    b"priority": b"high",
+    b"lifo": b"1",
+    b"tenant": b"t1",
+}
 
 
-def broken(chance: Random, value: bytes) -> bytes:
-    """One thing about it is wrong, or odd."""
-    odd, place = chance.choice(ODD), chance.randrange(len(value) + 1)
-    match chance.randrange(6):
+def corrupt(rng: Random, value: bytes) -> bytes:
+    """Apply one random corruption."""
+    odd, place = rng.choice(EDGE_CASES), rng.randrange(len(value) + 1)
+    match rng.randrange(6):
         case 0:
             return odd
         case 1:
@@ -210,156 +223,164 @@ def broken(chance: Random, value: bytes) -> bytes:
         case 2:
             return value[:place] + odd + value[place:]
         case 3:
-            return value[:place] + chance.randbytes(chance.randrange(1, 5)) + value[place + 1 :]
+            return value[:place] + rng.randbytes(rng.randrange(1, 5)) + value[place + 1 :]
         case 4:
-            return value * chance.choice((2, 2, 50))
+            return value * rng.choice((2, 2, 50))
     return value.swapcase()
 
 
-def some_fields(chance: Random, usual: Mapping[bytes, bytes], more: Mapping[bytes, bytes]) -> list[bytes]:
-    """Names and values in turn: some are missing, broken, there twice, or under another's name."""
-    pairs = [*usual.items(), *(chance.sample([*more.items()], chance.randrange(3)))]
-    for _ in range(chance.choice((0, 1, 1, 1, 2, 3))):
-        place = chance.randrange(len(pairs))
+def random_fields(rng: Random, usual: Mapping[bytes, bytes], more: Mapping[bytes, bytes]) -> list[bytes]:
+    """Return alternating names and values, with some fields missing, corrupted, duplicated or misnamed."""
+    pairs = [*usual.items(), *(rng.sample([*more.items()], rng.randrange(3)))]
+    for _ in range(rng.choice((0, 1, 1, 1, 2, 3))):
+        place = rng.randrange(len(pairs))
         field, value = pairs[place]
-        match chance.randrange(8):
+        match rng.randrange(8):
             case 0:
                 del pairs[place]
                 if not pairs:
                     return []
             case 1:
-                pairs.insert(chance.randrange(len(pairs)), (field, broken(chance, value)))
+                pairs.insert(rng.randrange(len(pairs)), (field, corrupt(rng, value)))
             case 2:
-                pairs[place] = broken(chance, field), value
+                pairs[place] = corrupt(rng, field), value
             case 3:
-                pairs[place] = chance.choice(pairs)[0], value
+                pairs[place] = rng.choice(pairs)[0], value
             case _:
-                pairs[place] = field, broken(chance, value)
+                pairs[place] = field, corrupt(rng, value)
     return [part for pair in pairs for part in pair]
 
 
-def an_entry(chance: Random) -> tuple[Any, ...]:
-    usual = an_event_as_sent(chance, b"paid", b"moved", b"met", b"send")
-    return chance.choice(("payments", "payments:3", "queue/mail")), some_fields(chance, usual, _MORE)
+def random_entry(rng: Random) -> tuple[Any, ...]:
+    usual = valid_entry(rng, b"paid", b"moved", b"met", b"send")
+    return rng.choice(("payments", "payments:3", "queue/mail")), random_fields(rng, usual, _MORE)
 
 
-def an_event_as_sent(chance: Random, *types: bytes) -> dict[bytes, bytes]:
-    return {**_ENTRY, b"id": str(uuid.UUID(int=chance.getrandbits(128))).encode(), b"type": chance.choice(types)}
+def valid_entry(rng: Random, *types: bytes) -> dict[bytes, bytes]:
+    return {**_ENTRY, b"id": str(uuid.UUID(int=rng.getrandbits(128))).encode(), b"type": rng.choice(types)}
 
 
-#: What is no text, or no good one, and what JSON cannot hold.
+#: Wrong types, invalid strings and values that JSON cannot represent.
 VALUES = [
-    None, True, 0, -1, 2**63, 2**70, 10**4100, 1.5, 1e400, -0.0, "", "\0", "\ud800", "x" * 201, "é" * 200, "a:b", "queue/x", "queue/", b"", b"{", b"[1]",
-    Decimal("1.10"), Decimal("NaN"), Decimal("1E+9999"), uuid.UUID(ID), datetime.date(2026, 1, 2), datetime.datetime(2026, 1, 2),
+    None, True, 0, -1, 2**63, 2**70, 10**4100, 1.5, 1e400, -0.0, "", "\0", "\ud800", "x" * 201, "é" * 200, "a:b",
+    "queue/x", "queue/", b"", b"{", b"[1]", Decimal("1.10"), Decimal("NaN"), Decimal("1E+9999"), uuid.UUID(ID),
+    datetime.date(2026, 1, 2), datetime.datetime(2026, 1, 2),
     datetime.datetime.max.replace(tzinfo=datetime.timezone(datetime.timedelta(hours=-12))),
-    datetime.datetime.min.replace(tzinfo=datetime.timezone(datetime.timedelta(hours=12))), datetime.timedelta.max, datetime.timedelta(-1),
-    (), [], {}, {1: 2}, {"\ud800": 1}, {"x": "\n"}, {"id": "x"}, {"runat": "x"}, {f"h{n}": "x" for n in range(33)}, {"h": "é" * 600}, {1, 2}, Exception, ...,
+    datetime.datetime.min.replace(tzinfo=datetime.timezone(datetime.timedelta(hours=12))), datetime.timedelta.max,
+    datetime.timedelta(-1), (), [], {}, {1: 2}, {"\ud800": 1}, {"x": "\n"}, {"id": "x"}, {"runat": "x"},
+    {f"h{n}": "x" for n in range(33)}, {"h": "é" * 600}, {1, 2}, Exception, ...,
 ]  # fmt: skip
 
 
-def a_value(chance: Random, depth: int = 0) -> Any:
-    """Odd, or with something odd in it, as deep as it may be."""
-    match chance.randrange(5 if depth < 4 else 3):
+def random_value(rng: Random, depth: int = 0) -> Any:
+    """Return an edge-case value, possibly nested."""
+    match rng.randrange(5 if depth < 4 else 3):
         case 3:
-            return {chance.choice(("amount", "ü", "", "a.b")): a_value(chance, depth + 1) for _ in range(2)}
+            return {rng.choice(("amount", "ü", "", "a.b")): random_value(rng, depth + 1) for _ in range(2)}
         case 4:
-            return [a_value(chance, depth + 1) for _ in range(chance.choice((1, 1, 3)))]
-    return chance.choice(VALUES)
+            return [random_value(rng, depth + 1) for _ in range(rng.choice((1, 1, 3)))]
+    return rng.choice(VALUES)
 
 
-def an_event(chance: Random) -> tuple[Any, ...]:
-    kind = chance.choice((Event, Event, Job))
+def random_event(rng: Random) -> tuple[Any, ...]:
+    kind = rng.choice((Event, Event, Job))
     fields: dict[str, Any] = {
-        "type": "paid", "payload": {"amount": 5, "items": ["é", 1.5, None]}, "id": uuid.UUID(int=chance.getrandbits(128)),
+        "type": "paid",
+        "payload": {"amount": 5, "items": ["é", 1.5, None]},
+        "id": uuid.UUID(int=rng.getrandbits(128)),
         "queue" if kind is Job else "topic": "mail",
-    }  # fmt: skip
+    }
     others = {
-        "key": "w1", "version": 7, "time": datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC), "source": "shop", "headers": {"tenant": "t1"},
-        "content_type": "text/plain", **({"run_at": datetime.timedelta(1), "priority": "high", "lifo": True} if kind is Job else {}),
-    }  # fmt: skip
-    fields |= dict(chance.sample([*others.items()], chance.randrange(len(others))))
-    for _ in range(chance.choice((0, 1, 1, 2))):
-        place = chance.choice([*fields, *others])
-        fields[place] = a_value(chance)
+        "key": "w1",
+        "version": 7,
+        "time": datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC),
+        "source": "shop",
+        "headers": {"tenant": "t1"},
+        "content_type": "text/plain",
+        **({"run_at": datetime.timedelta(1), "priority": "high", "lifo": True} if kind is Job else {}),
+    }
+    fields |= dict(rng.sample([*others.items()], rng.randrange(len(others))))
+    for _ in range(rng.choice((0, 1, 1, 2))):
+        place = rng.choice([*fields, *others])
+        fields[place] = random_value(rng)
     return kind, fields
 
 
-def a_text(chance: Random, valid: str) -> str:
-    """As the operating system hands it over: no NUL, and what is no UTF-8 as lone surrogates."""
-    return os.fsdecode(broken(chance, valid.encode()).replace(b"\0", b""))
+def corrupt_text(rng: Random, valid: str) -> str:
+    """Corrupt a string as the operating system would pass it: no NUL, and invalid UTF-8 as lone surrogates."""
+    return os.fsdecode(corrupt(rng, valid.encode()).replace(b"\0", b""))
 
 
 _VALID = {
-    "DATABASE_URL": "postgresql://app:s3cret@db/shop?sslmode=require", "REDIS_URL": "redis://:s3cret@cache:6379/0",
+    "DATABASE_URL": "postgresql://app:s3cret@db/shop?sslmode=require",
+    "REDIS_URL": "redis://:s3cret@cache:6379/0",
     "OUTBOX_LANES": "payments=8,orders=2",
-}  # fmt: skip
+}
 
 
-def an_environment(chance: Random) -> tuple[Any, ...]:
-    kind = chance.choice((RelaySettings, ConsumerSettings, DashboardSettings))
+def random_environment(rng: Random) -> tuple[Any, ...]:
+    kind = rng.choice((RelaySettings, ConsumerSettings, DashboardSettings))
     variables = [*map(kind.variable, kind.model_fields)]
-    changed = {
-        name: a_text(chance, _VALID.get(name, "10")) for name in chance.sample(variables, chance.randrange(1, 4))
-    }
+    changed = {name: corrupt_text(rng, _VALID.get(name, "10")) for name in rng.sample(variables, rng.randrange(1, 4))}
     return kind, _VALID | changed
 
 
-def words(chance: Random) -> tuple[Any, ...]:
-    """A command with some of its options, of which one is odd or not there."""
-    program = chance.choice(("outbox", "consumer"))
+def words(rng: Random) -> tuple[Any, ...]:
+    """Generate a command line, usually with one word missing, corrupted or duplicated."""
+    program = rng.choice(("outbox", "consumer"))
     found, line = _programs()[program], list[str]()
     while commands := getattr(found, "commands", None):
-        line.append(name := chance.choice([*commands]))
+        line.append(name := rng.choice([*commands]))
         found = commands[name]
-    for parameter in chance.sample(found.params, chance.randrange(len(found.params) + 1)):
+    for parameter in rng.sample(found.params, rng.randrange(len(found.params) + 1)):
         options = [*parameter.opts[:1]] if parameter.opts[0].startswith("-") else []
-        line += [*options, chance.choice(("1", "payments", "2026-01-02", "a:b"))]
-    if line and chance.random() < 0.8:
-        place = chance.randrange(len(line))
-        line[place : place + 1] = chance.choice(([], [a_text(chance, line[place])], [line[place]] * 2))
+        line += [*options, rng.choice(("1", "payments", "2026-01-02", "a:b"))]
+    if line and rng.random() < 0.8:
+        place = rng.randrange(len(line))
+        line[place : place + 1] = rng.choice(([], [corrupt_text(rng, line[place])], [line[place]] * 2))
     return program, [word for word in line if word not in ("--help", "--version")]
 
 
-def a_letter(chance: Random) -> tuple[Any, ...]:
-    texts = [chance.choice((None, broken(chance, b"payments").decode(errors="ignore"))) for _ in range(4)]
-    return texts, chance.choice((0, 7, 2**63 - 1)), some_fields(chance, _ENTRY, _MORE)[chance.randrange(2) :]
+def random_dead_letter(rng: Random) -> tuple[Any, ...]:
+    texts = [rng.choice((None, corrupt(rng, b"payments").decode(errors="ignore"))) for _ in range(4)]
+    return texts, rng.choice((0, 7, 2**63 - 1)), random_fields(rng, _ENTRY, _MORE)[rng.randrange(2) :]
 
 
-class Way(NamedTuple):
-    """How an input is made, where it goes, and how many of a thousand go there."""
+class Target(NamedTuple):
+    """An input generator, the function under test, and its share per 1,000 inputs."""
 
     make: Callable[[Random], tuple[Any, ...]]
     take: Callable[..., None]
     share: int
 
 
-WAYS = {
-    "entries": Way(an_entry, receive, 735),
-    "events": Way(an_event, produce, 239),
-    "letters": Way(a_letter, show, 20),
-    "commands": Way(words, command, 5),
-    "settings": Way(an_environment, configure, 1),
+TARGETS = {
+    "entries": Target(random_entry, receive, 735),
+    "events": Target(random_event, produce, 239),
+    "letters": Target(random_dead_letter, show, 20),
+    "commands": Target(words, command, 5),
+    "settings": Target(random_environment, configure, 1),
 }
 
 
 class Input(NamedTuple):
-    """Known by its name: ``entries:123456``."""
+    """A reproducible input, identified as in ``entries:123456``."""
 
-    way: str
+    target: str
     number: int
 
     def __str__(self) -> str:
-        return f"{self.way}:{self.number}"
+        return f"{self.target}:{self.number}"
 
     @property
     def arguments(self) -> tuple[Any, ...]:
-        return WAYS[self.way].make(Random(self.number))
+        return TARGETS[self.target].make(Random(self.number))
 
     def fails(self) -> str:
-        """What is wrong with how it is taken; nothing if nothing is."""
-        signal.setitimer(signal.ITIMER_REAL, MOST_SECONDS)
+        """Run the input and return its failure, or an empty string."""
+        signal.setitimer(signal.ITIMER_REAL, TIMEOUT_SECONDS)
         try:
-            WAYS[self.way].take(*self.arguments)
+            TARGETS[self.target].take(*self.arguments)
         except Exception as error:
             return f"{type(error).__name__}: {error}"[:300]
         finally:
@@ -368,21 +389,24 @@ class Input(NamedTuple):
 
 
 def inputs(seed: int) -> Iterator[Input]:
-    """Without end; the same ones for the same seed."""
-    ways = [name for name, way in WAYS.items() for _ in range(way.share)]
-    Random(0).shuffle(ways)
+    """Yield an endless sequence of inputs determined by the seed."""
+    targets = [name for name, target in TARGETS.items() for _ in range(target.share)]
+    Random(0).shuffle(targets)
     number = seed << 40
     while True:
-        for way in ways:
-            yield Input(way, number)
+        for target in targets:
+            yield Input(target, number)
             number += 1
 
 
-# --- the program -------------------------------------------------------------------------------------------------------------
+# --- command line ---
 
 
-def try_all(some: Iterable[Input], say: Callable[[int, int], None] = lambda *_: None) -> list[str]:
-    """What fails, as lines for a test; the first of each kind. `say` hears every second how many were tried, and failed."""
+def try_all(some: Iterable[Input], progress: Callable[[int, int], None] = lambda *_: None) -> list[str]:
+    """Return code that reproduces the first failure of each kind.
+
+    `progress` is called every second with the numbers of inputs and failures.
+    """
     failures: dict[tuple[str, str], str] = {}
     tried, due = 0, time.monotonic() + 1
     before = signal.signal(signal.SIGALRM, _too_long)
@@ -390,73 +414,77 @@ def try_all(some: Iterable[Input], say: Callable[[int, int], None] = lambda *_: 
         for each in some:
             tried += 1
             if error := each.fails():
-                way, (kind, _, _) = WAYS[each.way], error.partition(":")
-                failures.setdefault((each.way, kind), f"fuzz.{way.take.__name__}{each.arguments!r}  # {each}: {error}")
+                target, (kind, _, _) = TARGETS[each.target], error.partition(":")
+                failures.setdefault(
+                    (each.target, kind), f"fuzz.{target.take.__name__}{each.arguments!r}  # {each}: {error}"
+                )
             if time.monotonic() >= due:
                 due += 1
-                say(tried, len(failures))
+                progress(tried, len(failures))
     finally:
         signal.signal(signal.SIGALRM, before)
     return [*failures.values()]
 
 
 def _too_long(*_: object) -> None:
-    raise TimeoutError(f"took more than {MOST_SECONDS} s")
+    raise TimeoutError(f"took more than {TIMEOUT_SECONDS} s")
 
 
-def through_a_consumer(bench: RelayHarness, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
-    """Broken entries, and a good one after each, in a stream that a real consumer reads. Then its dead letters are tried again.
+def fuzz_consumer(harness: RelayHarness, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
+    """Send alternating malformed and valid entries to a real consumer, then requeue its dead letters.
 
     Returns:
-        What is wrong, and what became of how many.
+        The failures, and the entry counts by outcome.
     """
-    bench.make_tables()
-    chance, good = Random(seed), set[str]()
-    with bench.redis.pipeline(transaction=False) as pipeline:
+    harness.make_tables()
+    rng, good = Random(seed), set[str]()
+    with harness.redis.pipeline(transaction=False) as pipeline:
         for _ in range(number):
-            usual = an_event_as_sent(chance, b"credited")
+            usual = valid_entry(rng, b"credited")
             good.add(usual[b"id"].decode())
-            odd = some_fields(chance, an_event_as_sent(chance, b"credited", b"limited"), _MORE)
+            odd = random_fields(rng, valid_entry(rng, b"credited", b"limited"), _MORE)
             for parts in filter(None, (odd, [part for pair in usual.items() for part in pair])):
-                pipeline.execute_command("XADD", bench.key(), "*", *parts)
+                pipeline.execute_command("XADD", harness.key(), "*", *parts)
         pipeline.execute()
     quick = {"CONSUMER_NO_HANDLER_SECONDS": "0.5", "CONSUMER_CHECK_SECONDS": "0.2"}
-    process = bench.start(*bench.consumer, CONSUMER_DEAD_LETTER_LIMIT="0", **quick)  # else it pauses, rightly
+    process = harness.start(
+        *harness.consumer, CONSUMER_DEAD_LETTER_LIMIT="0", **quick
+    )  # the default limit would pause it
 
-    def all_has_ended() -> bool:
-        (group,) = bench.redis.xinfo_groups(bench.key())
-        waiting = bench.one("SELECT count(*) FROM public.message_failures")
+    def is_drained() -> bool:
+        (group,) = harness.redis.xinfo_groups(harness.key())
+        waiting = harness.one("SELECT count(*) FROM public.message_failures")
         return (group["lag"], group["pending"], waiting) == (0, 0, 0)
 
-    def ends() -> Counter[str]:
-        return Counter(dict(bench.db.execute("SELECT outcome, count(*) FROM public.processed_messages GROUP BY 1")))
+    def totals() -> Counter[str]:
+        return Counter(dict(harness.db.execute("SELECT outcome, count(*) FROM public.processed_messages GROUP BY 1")))
 
-    wrong = []
-    patience = 60 + number / 10
+    problems = []
+    timeout = 60 + number / 10
     eventually(
-        all_has_ended, patience, "every entry is acknowledged, and none waits", ignoring=(redis.RedisError, ValueError)
+        is_drained, timeout, "every entry is acknowledged, and none waits", ignoring=(redis.RedisError, ValueError)
     )
-    memory, dead = _resident_bytes(process.pid), bench.dead()
-    again = bench.start("consumer", "dead", "requeue", ledger.name, "--all", "--yes")
+    memory, dead = _resident_bytes(process.pid), harness.dead()
+    again = harness.start("consumer", "dead", "requeue", ledger.name, "--all", "--yes")
     if code := again.wait():
-        wrong.append(f"consumer dead requeue ended with {code}")
-    eventually(all_has_ended, patience, "what was requeued has ended")
-    if missing := good - {name for name, times in bench.effects().items() if times == 1}:
-        wrong.append(f"{len(missing)} good events were not applied once")
-    letters = {row[0] for row in bench.db.execute("SELECT stream_id FROM public.dead_letters WHERE event_id IS NULL")}
-    known = {row[0] for row in bench.db.execute("SELECT event_id::text FROM public.processed_messages")}
-    for receipt, fields in bench.redis.xrange(bench.key()):
+        problems.append(f"consumer dead requeue exited with {code}")
+    eventually(is_drained, timeout, "the requeued entries are processed")
+    if missing := good - {name for name, times in harness.effects().items() if times == 1}:
+        problems.append(f"{len(missing)} good events were not applied once")
+    letters = {row[0] for row in harness.db.execute("SELECT stream_id FROM public.dead_letters WHERE event_id IS NULL")}
+    known = {row[0] for row in harness.db.execute("SELECT event_id::text FROM public.processed_messages")}
+    for receipt, fields in harness.redis.xrange(harness.key()):
         try:
             is_there = str(decode(TOPIC, fields).id) in known
         except UndecodableEntry:
             is_there = receipt.decode() in letters
         if not is_there:
-            wrong.append(f"entry {receipt.decode()} is neither done nor a dead letter: {fields!r}")
+            problems.append(f"entry {receipt.decode()} is neither done nor a dead letter: {fields!r}")
     if process.poll() is not None:
-        wrong.append(f"the consumer ended with {process.returncode}")
-    if (grown := _resident_bytes(process.pid) - memory) > MOST_BYTES:
-        wrong.append(f"the consumer grew by {grown >> 20} MiB")
-    return wrong, {"entries": bench.length(), "applied": ends()["applied"], "dead letters": dead}
+        problems.append(f"the consumer exited with {process.returncode}")
+    if (grown := _resident_bytes(process.pid) - memory) > MAX_GROWTH_BYTES:
+        problems.append(f"the consumer grew by {grown >> 20} MiB")
+    return problems, {"entries": harness.length(), "applied": totals()["applied"], "dead letters": dead}
 
 
 def _resident_bytes(process: int) -> int:
@@ -470,43 +498,43 @@ def main() -> int:
         prog="python -m tests.proof.fuzz", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("inputs", nargs="?", type=int, default=1_000_000)
-    parser.add_argument("--seed", type=int, default=1, help="other inputs")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the inputs")
     parser.add_argument("--entries", type=int, default=2500, help="broken entries for a real consumer")
-    parser.add_argument("--record", action="store_true", help="note the figures in the documentation")
-    given = parser.parse_args()
-    begun = time.monotonic()
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
+    args = parser.parse_args()
+    started_at = time.monotonic()
 
-    def say(tried: int, failures: int) -> None:
-        rate = tried / (time.monotonic() - begun)
-        line = f"{tried:,} of {given.inputs:,} inputs, {rate:,.0f} a second, {failures} kinds of failures"
+    def progress(tried: int, failures: int) -> None:
+        rate = tried / (time.monotonic() - started_at)
+        line = f"{tried:,} of {args.inputs:,} inputs, {rate:,.0f} per second, {failures} kinds of failures"
         print(f"\r{line}", end="", file=sys.stderr, flush=True)
 
-    gc.freeze()  # what is loaded by now stays
-    some = inputs(given.seed)
-    wrong = try_all(islice(some, given.inputs // 10), say)
+    gc.freeze()  # speeds up garbage collection
+    some = inputs(args.seed)
+    problems = try_all(islice(some, args.inputs // 10), progress)
     memory = _resident_bytes(os.getpid())
-    wrong += try_all(
-        islice(some, given.inputs - given.inputs // 10), lambda n, failed: say(n + given.inputs // 10, failed)
+    problems += try_all(
+        islice(some, args.inputs - args.inputs // 10), lambda n, failed: progress(n + args.inputs // 10, failed)
     )
-    if (grown := _resident_bytes(os.getpid()) - memory) > MOST_BYTES:
-        wrong.append(f"this process grew by {grown >> 20} MiB")
-    seconds = time.monotonic() - begun
+    if (grown := _resident_bytes(os.getpid()) - memory) > MAX_GROWTH_BYTES:
+        problems.append(f"this process grew by {grown >> 20} MiB")
+    seconds = time.monotonic() - started_at
     print(
-        f"\r{given.inputs:,} inputs in {seconds:.0f} s, {given.inputs / seconds:,.0f} a second; now a real consumer",
+        f"\r{args.inputs:,} inputs in {seconds:.0f} s, {args.inputs / seconds:,.0f} per second; testing a consumer",
         flush=True,
     )
     with PostgresServer() as postgres, ValkeyServer() as valkey:
         for branch in ("outbox", "consumer"):
             schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
-        with RelayHarness(postgres.url, valkey.url) as bench:
-            found, ends = through_a_consumer(bench, given.entries, given.seed)
-    wrong += found
-    print(", ".join(f"{number:,} {what}" for what, number in ends.items()))
-    print("\n".join(wrong) or "all of it was taken or refused in order")
-    if given.record:
-        through = {f"{what} of a real consumer": number for what, number in ends.items()}
-        record_figures("fuzz", {"inputs": given.inputs, **through, "failures": len(wrong)})
-    return int(bool(wrong))
+        with RelayHarness(postgres.url, valkey.url) as harness:
+            found, totals = fuzz_consumer(harness, args.entries, args.seed)
+    problems += found
+    print(", ".join(f"{number:,} {what}" for what, number in totals.items()))
+    print("\n".join(problems) or "every input was accepted or rejected cleanly")
+    if args.record:
+        through = {"entries sent to a consumer": totals.pop("entries"), **totals}
+        record_figures("fuzz", {"inputs": args.inputs, **through, "failures": len(problems)})
+    return int(bool(problems))
 
 
 if __name__ == "__main__":

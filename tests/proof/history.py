@@ -1,7 +1,6 @@
-"""What must be true of every run, whatever went wrong in it: the promises, as a specification that can be executed.
+"""An executable specification of the guarantees that hold under any fault.
 
-A run writes down what it saw. The rules judge by that alone; they know of no server and of none of our code. To read: `History`,
-then the rules, each with its sentence.
+Each rule returns the events of a recorded `History` that violate it. The rules use no server and no library code.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import NamedTuple
 
 
 class Event(NamedTuple):
-    """As it was recorded. Whoever sees an event writes down all of this, so that one that was altered is another one."""
+    """An observed event. All fields are compared, so an altered event counts as a different one."""
 
     id: str
     type: str
@@ -24,15 +23,15 @@ class Event(NamedTuple):
 
 @dataclass(frozen=True)
 class History:
-    """What became of the events of a topic that one consumer handles.
+    """The observations for one topic and one consumer.
 
     Attributes:
-        committed: by the transactions that recorded them.
-        published: what stood in the streams, in their order; what came again is there again.
-        delivered: what the consumer's ledger says is done.
-        applied: every effect of a handler, in the order in which a key had them.
-        latest: types that are handled with `Order.LATEST`.
-        doubtful: committed or not, nobody can say: PostgreSQL went back to a time before them. They may be seen.
+        committed: Events whose transactions committed.
+        published: Stream entries in order, including duplicates.
+        delivered: Events that the ledger records as processed.
+        applied: Handler effects, in order for each key.
+        latest: Types handled with `Order.LATEST`.
+        doubtful: Events that may have committed before PostgreSQL lost data. They are allowed to appear.
     """
 
     committed: Set[Event]
@@ -44,22 +43,22 @@ class History:
 
 
 def phantoms(run: History) -> Iterable[Event]:
-    """Nothing is published, delivered or applied that was not committed."""
+    """Only committed events are published, delivered or applied."""
     return {*run.published, *run.delivered, *run.applied} - run.committed - run.doubtful
 
 
 def unpublished(run: History) -> Iterable[Event]:
-    """All that is committed is published."""
+    """Every committed event is published."""
     return run.committed - {*run.published}
 
 
 def undelivered(run: History) -> Iterable[Event]:
-    """All that is committed is in the ledger."""
+    """Every committed event is in the ledger."""
     return run.committed - {*run.delivered}
 
 
 def unapplied(run: History) -> Iterable[Event]:
-    """All that is committed is applied; with the order LATEST, it or a version as new as it."""
+    """Every committed event is applied or, with Order.LATEST, superseded by an equal or newer version."""
     newest = {(event.type, event.key): event.version for event in sorted(run.applied, key=lambda event: event.version)}
     for event in run.committed - {*run.applied}:
         if event.type not in run.latest or event.version > newest.get((event.type, event.key), -1):
@@ -67,18 +66,18 @@ def unapplied(run: History) -> Iterable[Event]:
 
 
 def repeated(run: History) -> Iterable[Event]:
-    """Nothing is applied twice."""
+    """No event is applied twice."""
     return (event for event, times in Counter(run.applied).items() if times > 1)
 
 
 def disordered(run: History) -> Iterable[Event]:
-    """The events of a key are published in the order of its versions; what comes again has its first place."""
+    """The events of a key are first published in version order."""
     published = (event for event in dict.fromkeys(run.published) if event in run.committed)
     return _behind(published, lambda event: event.key, lt)
 
 
 def outdated(run: History) -> Iterable[Event]:
-    """With the order LATEST, a version is applied only if it is newer than all before it."""
+    """With Order.LATEST, applied versions strictly increase."""
     applied = (event for event in dict.fromkeys(run.applied) if event.type in run.latest)
     return _behind(applied, lambda event: (event.type, event.key), le)
 
@@ -86,7 +85,7 @@ def outdated(run: History) -> Iterable[Event]:
 def _behind(
     events: Iterable[Event], group: Callable[[Event], Hashable], is_behind: Callable[[int, int], bool]
 ) -> Iterator[Event]:
-    """Those that come after a newer one of their group."""
+    """Yield the events whose version is behind an earlier event of their group."""
     newest: dict[Hashable, int] = {}
     for event in events:
         before = newest.setdefault(group(event), -1)
@@ -99,10 +98,10 @@ RULES = (phantoms, unpublished, undelivered, unapplied, repeated, disordered, ou
 
 
 def violations(run: History) -> dict[str, str]:
-    """What does not hold, by the name of its rule: the rule, how many events break it, and some of them."""
+    """Describe each violated rule, with a count and examples, keyed by the rule's name."""
     broken = {rule: sorted(rule(run)) for rule in RULES}
     return {
-        rule.__name__: f"{rule.__doc__} But {len(events)} do not keep to it: {', '.join(map(str, events[:3]))}"
+        rule.__name__: f"{rule.__doc__} Violated by {len(events)} events, including {', '.join(map(str, events[:3]))}"
         for rule, events in broken.items()
         if events
     }

@@ -1,22 +1,17 @@
-"""The versions that are supported, each with a part of the tests and a soak: ``make matrix``.
+"""Run a subset of the tests and a short soak on each supported version: ``make matrix``.
 
-Every cell differs from the usual one (the newest PostgreSQL, the newest Valkey, the packages of this environment) in one thing:
+Each cell changes one aspect of the baseline (newest PostgreSQL, newest Valkey, this environment's packages):
 
 * PostgreSQL 14 to 18;
-* Redis 7 and 8 and Valkey 9: one server, watched by sentinels, a cluster;
+* Redis 7, Redis 8 and Valkey 9, each standalone, with Sentinel and as a cluster;
 * Python 3.11 to 3.14;
-* the oldest packages that pyproject.toml allows, SQLAlchemy 2.0 and 2.1, the wire protocols RESP2 and RESP3, no hiredis.
+* the oldest packages that pyproject.toml allows, SQLAlchemy 2.0 and 2.1, RESP2 and RESP3, no hiredis.
 
-A few pairs are cells, too, because old meets old in practice, and because two parts of redis-py that replace each other meet there:
+Two cells combine changes: all the oldest versions, which tend to be deployed together, and RESP3 without hiredis, which
+uses a separate redis-py parser. The last cells check that commands reject unsupported versions with an explanation.
 
-* the oldest of everything;
-* RESP3 without hiredis.
-
-The last cells are of what is too old: each command has to refuse it with the reason.
-
-What the machine does not have is fetched once with micromamba, from conda-forge: servers and Python. Where that is missing, too, a cell
-that needs it is named and left out. Results are kept in build/matrix: what has passed is not run again
-until the product changes.
+Missing servers and interpreters are installed from conda-forge with micromamba. Without it, those cells are reported as
+skipped. Results are cached in build/matrix, and passing cells are rerun only after the product changes.
 """
 
 from __future__ import annotations
@@ -44,15 +39,22 @@ from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
 WORK = ROOT / "build/matrix"
-#: The path of an event.
-TESTS = [f"tests/integration/test_{name}.py" for name in ("store", "consumer")]
-#: Kills and losses, each once, and then every invariant.
+#: Test paths by Redis topology.
+TESTS = {
+    "single": ["tests/outbox/store", "tests/consumer/processing/test_outcomes.py"],
+    "sentinel": ["tests/outbox/transport/test_sentinel.py"],
+    "cluster": ["tests/outbox/transport/test_cluster.py", "tests/outbox/transport/contract"],
+}
+#: A soak test that injects each selected fault once.
 SOAK = """
 import sys
 from tests.faults.soak.run import Soak
 
-COMMON = ("relays killed", "consumers killed", "flushes", "PostgreSQL killed", "backends terminated", "PostgreSQL deaf")
-OWN = ("Redis killed", "Redis killed and empty", "Redis deaf", "failovers to a replica behind")
+COMMON = (
+    "relays killed", "consumers killed", "flushes", "PostgreSQL killed", "backends terminated",
+    "PostgreSQL unresponsive",
+)
+OWN = ("Redis killed", "Redis killed and empty", "Redis unresponsive", "failovers to a lagging replica")
 
 class Short(Soak):
     def faults(self):
@@ -62,30 +64,30 @@ class Short(Soak):
 
 kind, server, postgres = sys.argv[1:]
 with Short(1, kind, server=server, postgres=postgres) as soak:
-    print(soak.run(1, most_pause_seconds=0.1))
+    print(soak.run(1, max_pause_seconds=0.1))
 """
-#: Most of a cell is waiting.
-AT_ONCE = 2
-#: Exit code of our commands for what they cannot work with.
+#: Cells mostly wait, so they can overlap.
+CONCURRENCY = 2
+#: Exit code for an unsupported server.
 REFUSED = 1
 
 
-class NotHere(Exception):
-    """What a cell needs is not on this machine, and cannot be fetched."""
+class MissingDependency(Exception):
+    """A cell's dependency is missing and cannot be installed."""
 
 
 @dataclass(frozen=True)
 class Cell:
-    """What is run, and with what.
+    """One configuration of the matrix.
 
     Attributes:
-        postgres: major version.
-        redis: a name of `redis_servers`.
-        kind: of the soak: ``single``, ``sentinel``, ``cluster``.
-        python: version; empty: the one that runs this.
-        packages: put before the environment's own, as pip names them.
-        url: what the address of Redis ends with.
-        refused: whether it is too old, so that every command has to say so.
+        postgres: The major version.
+        redis: A key of `redis_servers()`.
+        kind: The Redis topology: ``single``, ``sentinel`` or ``cluster``.
+        python: The version. Default: the current interpreter.
+        packages: pip requirements that override the environment's packages.
+        url: A suffix for the Redis URL.
+        refused: The version is unsupported, and every command must reject it.
     """
 
     name: str
@@ -109,7 +111,7 @@ def lowest() -> tuple[str, ...]:
 
 
 def cells() -> list[Cell]:
-    """All of them, those that are most often of interest first."""
+    """Return all cells, most relevant first."""
     return [
         *(Cell(f"PostgreSQL {version}", postgres=version) for version in (14, 15, 16, 17, 18)),
         *(Cell(f"Python {version}", python=version) for version in ("3.11", "3.12", "3.13", "3.14")),
@@ -123,19 +125,19 @@ def cells() -> list[Cell]:
         *(
             Cell(f"{name}{also}", redis=redis, kind=kind)
             for redis, name in (("redis7", "Redis 7"), ("redis8", "Redis 8"), ("valkey9", "Valkey 9"))
-            for kind, also in (("single", ""), ("sentinel", ", sentinels"), ("cluster", ", cluster"))
+            for kind, also in (("single", ""), ("sentinel", ", Sentinel"), ("cluster", ", cluster"))
         ),
-        Cell("oldest of everything", 14, "redis7", python="3.11", packages=lowest()),
+        Cell("all oldest versions", 14, "redis7", python="3.11", packages=lowest()),
         Cell("PostgreSQL 13", postgres=13, refused=True),
         Cell("Redis 6", redis="redis6", refused=True),
-    ]  # fmt: skip
+    ]
 
 
-# --- what a cell needs -------------------------------------------------------------------------------------------------------
+# --- dependencies ---
 
 
 def run(command: Sequence[str | Path], log: Path, **environment: str) -> int:
-    """Run a program whose words go to the log."""
+    """Run a command, appending its output to the log."""
     with log.open("ab") as file:
         return subprocess.run(command, cwd=ROOT, env=os.environ | environment, stdout=file, stderr=file).returncode
 
@@ -144,28 +146,28 @@ _FETCHING = threading.Lock()
 
 
 def fetched(folder: Path, *command: str | Path) -> Path:
-    """The folder that a command fills; once."""
+    """Return a directory, running the command to populate it on first use."""
     done = folder / ".done"
     with _FETCHING:
         if not done.exists():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             if run(command, log := WORK / "fetch.log"):
-                raise NotHere(f"cannot be fetched, see {log.relative_to(ROOT)}")
+                raise MissingDependency(f"cannot be fetched, see {log.relative_to(ROOT)}")
             done.touch()
     return folder
 
 
 def pip(python: Path, folder: Path, *packages: str) -> Path:
-    """Packages in a folder of their own, without what they want."""
+    """Install packages into a separate directory, without their dependencies."""
     options = ("--quiet", "--disable-pip-version-check", "--no-deps", "--target", folder)
     return fetched(folder, python, "-m", "pip", "install", *options, *packages)
 
 
 def conda(name: str, package: str) -> Path:
-    """The folder of programs of a package of conda-forge, where every user can run them."""
+    """Install a conda-forge package where the server's account can run it, and return its bin directory."""
     if not (micromamba := shutil.which("micromamba")):
-        raise NotHere("neither installed nor to be fetched: there is no micromamba")
+        raise MissingDependency("not installed, and micromamba is unavailable")
     folder = Path("/var/cache" if os.geteuid() == 0 else Path.home() / ".cache") / "outbox-matrix" / name
     options = ("--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
     return fetched(folder, micromamba, "create", *options, "--prefix", folder / "conda", package) / "conda/bin"
@@ -183,7 +185,7 @@ def redis(name: str) -> Path:
 
 
 def python(version: str) -> Path:
-    """An interpreter with our tests' packages."""
+    """Return an interpreter with the test dependencies installed."""
     if version in ("", f"{sys.version_info.major}.{sys.version_info.minor}"):
         return Path(sys.executable)
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
@@ -205,7 +207,7 @@ def python(version: str) -> Path:
 
 
 def packages(interpreter: Path, cell: Cell) -> str:
-    """PYTHONPATH with what goes before the environment's own packages."""
+    """Return a PYTHONPATH with the cell's package overrides."""
     found = []
     if cell.packages:
         name = hashlib.sha256(f"{cell.packages} {cell.python}".encode()).hexdigest()[:12]
@@ -217,14 +219,14 @@ def packages(interpreter: Path, cell: Cell) -> str:
     return os.pathsep.join(map(str, found))
 
 
-# --- a cell ------------------------------------------------------------------------------------------------------------------
+# --- running a cell ---
 
 
-def tried(cell: Cell) -> dict[str, int]:
-    """Run a cell; returns how many tests passed, and how many failed. The soak is one of them.
+def run_cell(cell: Cell) -> dict[str, int]:
+    """Run a cell and return its passed and failed counts. The soak counts as one test.
 
     Raises:
-        NotHere: it cannot be run.
+        MissingDependency: The cell cannot run on this machine.
     """
     log = WORK / f"{cell.name}.log"
     log.unlink(missing_ok=True)
@@ -236,32 +238,26 @@ def tried(cell: Cell) -> dict[str, int]:
         environment["REDIS_URL"] = stack.enter_context(ValkeyServer(program=program)).url + cell.url
         if cell.refused:
             return refusals(cell, log, environment)
-        tests = {
-            "single": TESTS,
-            "sentinel": ["tests/outbox/transport/test_sentinel.py", "-m", "", "-k", cell.redis],
-            "cluster": [
-                "tests/outbox/transport/test_cluster.py",
-                "tests/contract",
-                "-m",
-                "",
-                "-k",
-                f"{cell.redis} and cluster",
-            ],
-        }[cell.kind]
+        selection = {
+            "single": [],
+            "sentinel": ["-m", "", "-k", cell.redis],
+            "cluster": ["-m", "", "-k", f"{cell.redis} and cluster"],
+        }
+        tests = [*TESTS[cell.kind], *selection[cell.kind]]
         code = run([interpreter, "-m", "pytest", "-q", "--tb=short", *tests], log, **environment)
     summary = re.findall(r"^.* in [\d.]+s.*$", log.read_text(errors="replace"), re.MULTILINE)
-    said = {
+    output = {
         what: int(number) for number, what in re.findall(r"(\d+) (passed|failed|error)", summary[-1] if summary else "")
     }
-    failed = said.get("failed", 0) + said.get("error", 0)
-    counts = {"passed": said.get("passed", 0), "failed": failed or int(code != 0)}
+    failed = output.get("failed", 0) + output.get("error", 0)
+    counts = {"passed": output.get("passed", 0), "failed": failed or int(code != 0)}
     broken = run([interpreter, "-c", SOAK, cell.kind, cell.redis, str(binaries)], log, PYTHONPATH=path)
     counts["failed" if broken else "passed"] += 1
     return counts
 
 
 def refusals(cell: Cell, log: Path, environment: dict[str, str]) -> dict[str, int]:
-    """See that each command ends at once, and says which version it met."""
+    """Check that each command exits with an error that names the unsupported version."""
     commands = [["outbox", "relay"], ["consumer", "run", "tests.support.relay_harness:ledger"]]
     migrations = [["outbox", "migrate"], ["consumer", "migrate"]]
     if cell.postgres == 13:
@@ -273,43 +269,48 @@ def refusals(cell: Cell, log: Path, environment: dict[str, str]) -> dict[str, in
     for command in commands:
         try:
             ended = subprocess.run(
-                [sys.executable, "-m", *command], cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, timeout=20
-            )  # fmt: skip
+                [sys.executable, "-m", *command],
+                cwd=ROOT,
+                env=os.environ | environment,
+                capture_output=True,
+                text=True,
+                timeout=20,
+            )
             words, code = ended.stdout + ended.stderr, ended.returncode
         except subprocess.TimeoutExpired:
-            words, code = "goes on", 0
-        well = code == REFUSED and f"leads to {cell.name}" in words
-        counts["passed" if well else "failed"] += 1
+            words, code = "timed out", 0
+        success = code == REFUSED and cell.name in words and "Traceback" not in words
+        counts["passed" if success else "failed"] += 1
         with log.open("a") as file:
             file.write(f"{' '.join(command)}: {code}\n{words}\n")
     return counts
 
 
-# --- the program -------------------------------------------------------------------------------------------------------------
+# --- command line ---
 
 
-def state() -> str:
-    """Stands for the product as it is now."""
+def source_digest() -> str:
+    """Return a digest of the product's source code."""
     files = [path for folder in ("outbox", "consumer", "migrations") for path in sorted((ROOT / folder).rglob("*.*"))]
     texts = [path.read_bytes() for path in files if path.suffix in (".py", ".lua")]
     return hashlib.sha256(b"".join(texts)).hexdigest()
 
 
-def remembered(file: Path, again: bool) -> dict[str, dict[str, int]]:
-    """The results of the cells that need not be run."""
+def cached_results(file: Path, again: bool) -> dict[str, dict[str, int]]:
+    """Return the cached results that are still valid."""
     kept = json.loads(file.read_text()) if file.exists() and not again else {}
-    return kept["cells"] if kept.get("state") == state() else {}
+    return kept["cells"] if kept.get("state") == source_digest() else {}
 
 
 def rows(results: dict[str, dict[str, int]]) -> Iterator[dict[str, str | int]]:
-    """For the documentation."""
+    """Yield the rows of the documentation's table."""
     for cell in cells():
         if found := results.get(cell.name):
-            well = "is refused, with the reason" if cell.refused else "works"
-            outcome = well if not found["failed"] else "FAILS"
+            success = "rejected as unsupported" if cell.refused else "works"
+            outcome = success if not found["failed"] else "FAILS"
             yield {
-                "what differs": cell.name,
-                "it": outcome,
+                "configuration": cell.name,
+                "result": outcome,
                 "checks passed": found["passed"],
                 "failed": found["failed"],
             }
@@ -322,40 +323,40 @@ def main() -> int:
     parser.add_argument(
         "words", nargs="*", help="run only cells whose names contain one of these: 'PostgreSQL 14' hiredis"
     )
-    parser.add_argument("--again", action="store_true", help="also what has passed already")
-    parser.add_argument("--list", action="store_true", help="name the cells, and run none")
-    parser.add_argument("--record", action="store_true", help="put the results into the documentation")
-    given = parser.parse_args()
-    chosen = [cell for cell in cells() if not given.words or any(word in cell.name for word in given.words)]
-    if given.list:
+    parser.add_argument("--again", action="store_true", help="also rerun cells that have passed")
+    parser.add_argument("--list", action="store_true", help="list the cells and exit")
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
+    args = parser.parse_args()
+    chosen = [cell for cell in cells() if not args.words or any(word in cell.name for word in args.words)]
+    if args.list:
         print(*(cell.name for cell in chosen), sep="\n")
         return 0
     WORK.mkdir(parents=True, exist_ok=True)
     file = WORK / "results.json"
-    results, now = remembered(file, given.again), state()
+    results, now = cached_results(file, args.again), source_digest()
     failures, absent = [], []
 
     def one(cell: Cell) -> tuple[Cell, dict[str, int] | str]:
-        """What came of it, or why nothing did."""
+        """Return the cell with its counts, or with the reason for skipping it."""
         if (found := results.get(cell.name)) and not found["failed"]:
             return cell, found
         began = time.monotonic()
         try:
-            counts = {} if stopped.is_set() else tried(cell)
+            counts = {} if stopped.is_set() else run_cell(cell)
             return cell, counts | {"seconds": round(time.monotonic() - began)}
-        except NotHere as error:
+        except MissingDependency as error:
             return cell, str(error)
 
     stopped = threading.Event()
-    signal.signal(signal.SIGINT, lambda *_: stopped.set())  # the cells' processes hear it as well
+    signal.signal(signal.SIGINT, lambda *_: stopped.set())  # the children also receive the signal
     print(f"{'':28}passed  failed  seconds", flush=True)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         for done in as_completed([pool.submit(one, cell) for cell in chosen]):
             cell, found = done.result()
             if stopped.is_set():
                 continue
             if isinstance(found, str):
-                print(f"{cell.name:28}left out: {found}", flush=True)
+                print(f"{cell.name:28}skipped: {found}", flush=True)
                 absent.append(cell.name)
                 continue
             print(f"{cell.name:28}{found['passed']:6}  {found['failed']:6}  {found['seconds']:7}", flush=True)
@@ -364,18 +365,16 @@ def main() -> int:
             if found["failed"]:
                 failures.append(cell.name)
                 log = (WORK / f"{cell.name}.log").relative_to(ROOT)
-                print(f"  see {log}; once more: make matrix ARGS=\"'{cell.name}'\"", flush=True)
+                print(f"  see {log}; to reproduce: make matrix ARGS=\"'{cell.name}'\"", flush=True)
     if stopped.is_set():
-        print("stopped; the same command goes on here")
+        print("interrupted; run the same command to resume")
         return 130
-    if given.record:
+    if args.record:
         table = list(rows(results))
         counts = {"cells": len(table), "checks": sum(int(row["checks passed"]) for row in table)}
         record("matrix", counts | {"failures": sum(int(row["failed"]) for row in table), "rows": table})
-        print("written down; now: make reference")
-    print(
-        f"{len(chosen) - len(failures) - len(absent)} cells well, {len(failures)} with failures, {len(absent)} left out"
-    )
+        print("results saved; run `make reference` to update the documentation")
+    print(f"{len(chosen) - len(failures) - len(absent)} cells passed, {len(failures)} failed, {len(absent)} skipped")
     return 1 if failures else 0
 
 

@@ -1,7 +1,7 @@
-"""Small faults, one at a time, in the text of a module: what `tests.proof.mutants` has the tests find.
+"""Generate mutations of Python, SQL and Lua source for `tests.proof.mutants`.
 
-Only what decides is changed: conditions and their parts, boundaries, statements that are left out, arguments in the wrong order;
-in SQL also clauses, in Lua the same by its words. Messages, logs, docstrings, types and assertions stay as they are.
+Mutations change conditions, boundaries, argument order and SQL clauses, or remove statements. Messages, logging,
+docstrings, annotations and assertions are not mutated.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """`new` in the place of `path`'s text from `start` to `end`.
+    """Replaces the text of `path` from `start` to `end` with `new`.
 
     Attributes:
-        function: its qualified name; '' outside.
-        lines: first and last of the statement.
-        name: stays the same while the function's own line does.
+        function: The qualified name of the enclosing function, or an empty string.
+        lines: The statement's first and last line.
+        name: A digest that is stable while the path, function name and mutated line are unchanged.
     """
 
     path: str
@@ -41,14 +41,14 @@ class Mutation:
         return text[: self.start] + self.new + text[self.end :]
 
     def shown(self, text: str) -> str:
-        """The lines before and after, as in a diff."""
+        """Format the change as a diff."""
         first, last = text.rfind("\n", 0, self.start) + 1, text.find("\n", self.end)
         old, new = text[first:last], text[first : self.start] + self.new + text[self.end : last]
         return "\n".join(f"{sign}{line}" for sign, part in (("-", old), ("+", new)) for line in part.split("\n"))
 
 
 def mutations(path: Path, name: str) -> list[Mutation]:
-    """All of a module or a script, in its order."""
+    """Return the mutations of a Python or Lua file in source order."""
     text = path.read_text()
     lua = path.suffix == ".lua"
     found = sorted(set(_Lua(text).edits() if lua else _Python(text).edits()))
@@ -56,22 +56,22 @@ def mutations(path: Path, name: str) -> list[Mutation]:
     starts = [0, *(match.end() for match in re.finditer("\n", text))]
     spans = _statements(text) if not lua else {}
     known: Counter[str] = Counter()
-    made = []
+    result = []
     for start, end, new in found:
         line = text.count("\n", 0, start) + 1
         function = enclosing(places, line)[0] if not lua else ""
         change = Mutation(name, start, end, new, function, spans.get(line, (line, line)), line)
         own = text[starts[line - 1] : text.find("\n", start)].strip()
-        key = f"{name} {function} {own} {start - starts[line - 1] - (len(own) - len(own.lstrip()))} {text[start:end]} {new}"
+        key = f"{name} {function} {own} {start - starts[line - 1]} {text[start:end]} {new}"
         key = re.sub(r"\s+", " ", key)
         known[key] += 1
         digest = sha1(f"{key} {known[key]}".encode(), usedforsecurity=False).hexdigest()[:8]
-        made.append(Mutation(name, start, end, new, function, change.lines, line, digest))
-    return made
+        result.append(Mutation(name, start, end, new, function, change.lines, line, digest))
+    return result
 
 
 def functions(text: str) -> list[tuple[int, int, str]]:
-    """First line, last line and qualified name of each function that is in no other one."""
+    """Return the first line, last line and qualified name of each outermost function."""
     found = []
 
     def walk(node: ast.AST, before: str) -> None:
@@ -86,12 +86,12 @@ def functions(text: str) -> list[tuple[int, int, str]]:
 
 
 def enclosing(places: list[tuple[int, int, str]], line: int) -> tuple[str, int]:
-    """Name of the function that a line is in, and how far below its beginning."""
+    """Return the enclosing function's name and the line's offset within it."""
     return next(((name, line - first) for first, last, name in places if first <= line <= last), ("", line))
 
 
 def _statements(text: str) -> dict[int, tuple[int, int]]:
-    """For each line the innermost statement's lines; of those with a block, without that."""
+    """Map each line to the line range of its innermost statement, excluding any body."""
     spans: dict[int, tuple[int, int]] = {}
     for node in ast.walk(ast.parse(text)):  # outer ones come first
         if isinstance(node, ast.stmt):
@@ -103,19 +103,31 @@ def _statements(text: str) -> dict[int, tuple[int, int]]:
 
 Edit = tuple[int, int, str]
 
-#: Nobody meets the very moment at which `<` and `<=` differ: there it is the opposite.
+#: No test can distinguish `<` from `<=` on a clock, so these comparisons are negated instead.
 _CLOCK = re.compile(r"\bmonotonic\(\)|\bnow\b|\bclock_timestamp\b")
 _OPPOSITE = {"<": ">=", "<=": ">", ">": "<=", ">=": "<"}
 
-_COMPARED = {
-    ast.Lt: ("<", "<="), ast.LtE: ("<=", "<"), ast.Gt: (">", ">="), ast.GtE: (">=", ">"), ast.Eq: ("==", "!="),
-    ast.NotEq: ("!=", "=="), ast.Is: ("is", "is not"), ast.IsNot: (r"is\s+not", "is"), ast.In: ("in", "not in"),
+_COMPARISONS = {
+    ast.Lt: ("<", "<="),
+    ast.LtE: ("<=", "<"),
+    ast.Gt: (">", ">="),
+    ast.GtE: (">=", ">"),
+    ast.Eq: ("==", "!="),
+    ast.NotEq: ("!=", "=="),
+    ast.Is: ("is", "is not"),
+    ast.IsNot: (r"is\s+not", "is"),
+    ast.In: ("in", "not in"),
     ast.NotIn: (r"not\s+in", "in"),
-}  # fmt: skip
-_COUNTED = {
-    ast.Add: (r"\+", "-"), ast.Sub: ("-", "+"), ast.Mult: (r"\*", "/"), ast.Div: ("/", "*"), ast.FloorDiv: ("//", "*"),
-    ast.BitOr: (r"\|", "&"), ast.BitAnd: ("&", "|"),
-}  # fmt: skip
+}
+_ARITHMETIC = {
+    ast.Add: (r"\+", "-"),
+    ast.Sub: ("-", "+"),
+    ast.Mult: (r"\*", "/"),
+    ast.Div: ("/", "*"),
+    ast.FloorDiv: ("//", "*"),
+    ast.BitOr: (r"\|", "&"),
+    ast.BitAnd: ("&", "|"),
+}
 _TEXT = ast.JoinedStr | ast.List | ast.Tuple | ast.ListComp
 
 
@@ -148,10 +160,10 @@ class _Python:
         return self._at(node.lineno, node.col_offset), self._at(node.end_lineno or 0, node.end_col_offset or 0)
 
     def _block(self, node: ast.AST, inside: bool) -> Iterator[Edit]:
-        """What can be changed in a node and below; `inside` a function."""
-        if isinstance(node, ast.If) and not node.orelse and all(map(_says, node.body)):
+        """Yield the edits of a subtree. `inside` is true within a function."""
+        if isinstance(node, ast.If) and not node.orelse and all(map(_is_logging, node.body)):
             return
-        if isinstance(node, ast.Assert | ast.Raise | ast.Import | ast.ImportFrom) or _says(node):
+        if isinstance(node, ast.Assert | ast.Raise | ast.Import | ast.ImportFrom) or _is_logging(node):
             if isinstance(node, ast.Raise) and inside:
                 yield *self._span(node), "pass"
             return
@@ -166,7 +178,7 @@ class _Python:
         if inside:
             yield from self._changed(node)
         if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
-            node = node.value  # another column than the wanted one is no fault that anybody overlooks
+            node = node.value  # a wrong constant index is too obvious to be a useful mutant
         for child in ast.iter_child_nodes(node):
             yield from self._block(child, inside)
 
@@ -174,16 +186,16 @@ class _Python:
         match node:
             case ast.Compare():
                 for (left, right), operator in zip(pairwise([node.left, *node.comparators]), node.ops, strict=True):
-                    yield from self._between(left, right, _COMPARED[type(operator)])
+                    yield from self._between(left, right, _COMPARISONS[type(operator)])
             case ast.BoolOp():
                 for value in node.values:
                     yield *self._span(value), str(isinstance(node.op, ast.And))
             case ast.UnaryOp(op=ast.Not()):
                 yield self._span(node)[0], self._span(node)[0] + len("not "), ""
-            case ast.BinOp() if type(node.op) in _COUNTED and not any(
+            case ast.BinOp() if type(node.op) in _ARITHMETIC and not any(
                 _is_text(side) for side in (node.left, node.right)
             ):
-                yield from self._between(node.left, node.right, _COUNTED[type(node.op)])
+                yield from self._between(node.left, node.right, _ARITHMETIC[type(node.op)])
             case ast.Constant(value=bool()):
                 yield *self._span(node), str(not node.value)
             case ast.Constant(value=int()):
@@ -220,8 +232,8 @@ def _is_text(node: ast.expr) -> bool:
     return isinstance(node, _TEXT) or (isinstance(node, ast.Constant) and isinstance(node.value, str | bytes))
 
 
-def _says(node: ast.AST) -> bool:
-    """Whether it only writes a log."""
+def _is_logging(node: ast.AST) -> bool:
+    """Return whether the node is a logging call."""
     call = node.value if isinstance(node, ast.Expr) else node
     return (
         isinstance(call, ast.Call)
@@ -240,19 +252,37 @@ _WORDS = re.compile(
 _REPLACED = [
     (re.compile(pattern), new)
     for pattern, new in (
-        (r"(?<![<>=!:-])<(?![<>=])", "<="), (r"<=", "<"), (r"(?<![<>=!-])>(?![<>=])", ">="), (r">=", ">"), (r"<>", "="),
-        (r"(?<![<>=!:])=(?![>=])", "<>"), (r"\bIS NULL\b", "IS NOT NULL"), (r"\bIS NOT NULL\b", "IS NULL"),
-        (r"\bNOT (?!NULL|EXISTS \{|MATERIALIZED)", ""), (r"\bLEFT JOIN\b", "JOIN"), (r" DESC\b", ""), (r" SKIP LOCKED\b", ""),
-        (r"\bFOR UPDATE( OF \w+)?( SKIP LOCKED)?", ""), (r"\bDISTINCT ", ""), (r"\bLIMIT (?!1\b)", "LIMIT 1 + "),
-        (r"\bmin\(", "max("), (r"\bmax\(", "min("), (r"\bgreatest\(", "least("), (r"\bleast\(", "greatest("),
-        (r" \+ ", " - "), (r" - ", " + "), (r"\btrue\b", "false"), (r"\bfalse\b", "true"),
-        (r"\bORDER BY [\w., ]+?(?=\s*(LIMIT|FOR|ROWS|\)|\"|\n|$))", ""), (r"\bON CONFLICT (\([\w, ]+\) )?DO NOTHING\b", ""),
+        (r"(?<![<>=!:-])<(?![<>=])", "<="),
+        (r"<=", "<"),
+        (r"(?<![<>=!-])>(?![<>=])", ">="),
+        (r">=", ">"),
+        (r"<>", "="),
+        (r"(?<![<>=!:])=(?![>=])", "<>"),
+        (r"\bIS NULL\b", "IS NOT NULL"),
+        (r"\bIS NOT NULL\b", "IS NULL"),
+        (r"\bNOT (?!NULL|EXISTS \{|MATERIALIZED)", ""),
+        (r"\bLEFT JOIN\b", "JOIN"),
+        (r" DESC\b", ""),
+        (r" SKIP LOCKED\b", ""),
+        (r"\bFOR UPDATE( OF \w+)?( SKIP LOCKED)?", ""),
+        (r"\bDISTINCT ", ""),
+        (r"\bLIMIT (?!1\b)", "LIMIT 1 + "),
+        (r"\bmin\(", "max("),
+        (r"\bmax\(", "min("),
+        (r"\bgreatest\(", "least("),
+        (r"\bleast\(", "greatest("),
+        (r" \+ ", " - "),
+        (r" - ", " + "),
+        (r"\btrue\b", "false"),
+        (r"\bfalse\b", "true"),
+        (r"\bORDER BY [\w., ]+?(?=\s*(LIMIT|FOR|ROWS|\)|\"|\n|$))", ""),
+        (r"\bON CONFLICT (\([\w, ]+\) )?DO NOTHING\b", ""),
     )
-]  # fmt: skip
+]
 
 
 def sql_edits(text: str) -> Iterator[Edit]:
-    """Of a text that is SQL, or a part of it."""
+    """Yield the edits of a SQL statement or fragment."""
     marks = [(match.start(), match.end(), match.group()) for match in _WORDS.finditer(text)]
     end_of_text = len(text) - (3 if text.endswith('"""') else 1)
     for at, (_, begins, word) in enumerate(marks):
@@ -273,8 +303,8 @@ def sql_edits(text: str) -> Iterator[Edit]:
             before = [word for _, end, word in marks if end <= match.start() and word not in "()"]
             if match.group() == "=" and before and before[-1] == "SET":
                 continue  # an assignment
-            beside = text[max(0, match.start() - 20) : match.end() + 20]
-            yield match.start(), match.end(), _OPPOSITE.get(match.group(), new) if _CLOCK.search(beside) else new
+            context = text[max(0, match.start() - 20) : match.end() + 20]
+            yield match.start(), match.end(), _OPPOSITE.get(match.group(), new) if _CLOCK.search(context) else new
 
 
 # --- Lua -----------------------------------------------------------------------------------------------------------
@@ -282,16 +312,36 @@ def sql_edits(text: str) -> Iterator[Edit]:
 _LUA = [
     (re.compile(pattern), new)
     for pattern, new in (
-        (r"==", "~="), (r"~=", "=="), (r"<=", "<"), (r">=", ">"), (r"<(?!=)", "<="), (r">(?!=)", ">="),
-        (r"\band\b", "or"), (r"\bor\b", "and"), (r"\bnot ", ""), (r" \+ ", " - "), (r" - ", " + "),
-        (r"\btrue\b", "false"), (r"\bfalse\b", "true"), (r"\bmath\.min\b", "math.max"), (r"\bmath\.max\b", "math.min"),
-        (r"\bmath\.ceil\b", "math.floor"), (r"(?<![\w.\[%#'])\d+(?![\w.\]])", None),
-        (r"(?<=\bif )(?!not\b).+?(?= then\b)", "true"), (r"(?<=\bif )(?!not\b).+?(?= then\b)", "false"),
-        (r"(?:(?<=^)|(?<=then )|(?<=do ))(?:call|in_chunks|forget|bury|take|wake|leave|trim|promote|count_ready|keep|tell)"
-         r"\([^()]*(?:\([^()]*\)[^()]*)*\)(?=$| end)", ""),
-        (r"(?:(?<=^)|(?<=then )|(?<=do ))(?!local\b)[\w.\[\]# +]+(?:, [\w.\[\]# +]+)* = .+?(?=$| end| elseif| else)", ""),
+        (r"==", "~="),
+        (r"~=", "=="),
+        (r"<=", "<"),
+        (r">=", ">"),
+        (r"<(?!=)", "<="),
+        (r">(?!=)", ">="),
+        (r"\band\b", "or"),
+        (r"\bor\b", "and"),
+        (r"\bnot ", ""),
+        (r" \+ ", " - "),
+        (r" - ", " + "),
+        (r"\btrue\b", "false"),
+        (r"\bfalse\b", "true"),
+        (r"\bmath\.min\b", "math.max"),
+        (r"\bmath\.max\b", "math.min"),
+        (r"\bmath\.ceil\b", "math.floor"),
+        (r"(?<![\w.\[%#'])\d+(?![\w.\]])", None),
+        (r"(?<=\bif )(?!not\b).+?(?= then\b)", "true"),
+        (r"(?<=\bif )(?!not\b).+?(?= then\b)", "false"),
+        (
+            r"(?:(?<=^)|(?<=then )|(?<=do ))[a-z_]+"
+            r"\([^()]*(?:\([^()]*\)[^()]*)*\)(?=$| end)",
+            "",
+        ),
+        (
+            r"(?:(?<=^)|(?<=then )|(?<=do ))(?!local\b)[\w.\[\]# +]+(?:, [\w.\[\]# +]+)* = .+?(?=$| end| elseif| else)",
+            "",
+        ),
     )
-]  # fmt: skip
+]
 _HIDDEN = re.compile(r"'[^']*'|--.*")
 
 
@@ -303,14 +353,14 @@ class _Lua:
         start = 0
         for line in self._text.splitlines(keepends=True):
             code = line.rstrip("\n")
-            # Quoted texts keep their length, and can match nothing; comments are not there.
+            # Mask strings, preserving offsets, and strip comments.
             seen = _HIDDEN.sub(lambda match: "" if match[0][0] == "-" else "'" + "_" * (len(match[0]) - 2) + "'", code)
             indent = len(seen) - len(seen.lstrip())
             seen = seen.strip()
             for pattern, new in _LUA:
                 for match in pattern.finditer(seen):
                     if match[0] == " + " and re.search(r"#[\w.]+(\[\w+\])?$", seen[: match.start()]):
-                        continue  # where a list goes on
+                        continue  # the idiom for appending to a list
                     at = start + indent + match.start()
                     yield at, at + len(match[0]), str(int(match[0]) + 1) if new is None else new
             start += len(line)

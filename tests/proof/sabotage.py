@@ -1,8 +1,8 @@
-"""Takes out, one at a time, what a promise rests on, and sees who notices, and how soon: a check that cannot fail shows nothing.
+"""Remove one safeguard at a time and measure which proofs detect it, and how quickly.
 
-The soak gets relays or consumers that are broken (tests/faults/sabotage.py), goes through the faults that bring it to light, and has to name
-the promise that is broken then. The other proofs run as they always do, on broken code. At first nothing is taken out: then nobody may
-complain.
+The soak test runs sabotaged processes (tests/faults/sabotage.py) under the faults that expose the defect, and must
+report the expected violation. The other proofs run unchanged on the sabotaged code. The control run removes nothing and
+must pass.
 """
 
 from __future__ import annotations
@@ -16,78 +16,104 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from tests.faults.sabotage import CONTROL
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.run import BEFORE_BARRIER
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
-#: Whoever has not complained by then has not noticed.
-MOST_SECONDS = 60
-#: What was found before the program was stopped; begin anew after a change.
-DONE = ROOT / "build/sabotage.json"
+#: A proof that reports nothing within this time has missed the sabotage.
+TIMEOUT_SECONDS = 60
+#: Progress of an interrupted run. Use --afresh after changing the code.
+PROGRESS = ROOT / "build/sabotage.json"
 
 
 class Sabotage(NamedTuple):
-    """What is taken out, in words; from whom; what has to happen in a soak for anybody to suffer from it; and what the soak says then."""
+    """A removed safeguard and how the soak test detects it.
 
-    what: str
-    whose: type[Sabotaged]
+    Attributes:
+        faults: Faults that expose the defect.
+        violation: Pattern that the reported violation must match.
+        soak_only: Skip the other proofs, because the sabotage exists to test one of the soak's checks.
+    """
+
+    safeguard: str
+    soak: type[Sabotaged]
     faults: Sequence[str]
-    complaint: str
+    violation: str
+    soak_only: bool = False
 
 
 _LOST = "events are in the ledger"
-NOTHING = "nothing"
+_PAUSES, _LOSSES = ["consumers paused"], ["flushes", "streams deleted"]
+_FAILOVER = "PostgreSQL failovers, some lost"
 SABOTAGES = {
-    NOTHING: Sabotage(
-        "nothing", BrokenConsumer,
-        ["consumers paused", "consumers killed", "relays killed", "streams deleted unread", "PostgreSQL failovers, some lost"], "",
+    CONTROL: Sabotage(
+        CONTROL,
+        BrokenConsumer,
+        [*_PAUSES, "consumers killed", "relays killed", "streams deleted unread", _FAILOVER],
+        "",
     ),
-    "keeps-no-ledger": Sabotage("an event's row in the ledger", BrokenConsumer, ["consumers paused"], "repeated: "),
+    "keeps-no-ledger": Sabotage("ledger row per event", BrokenConsumer, _PAUSES, "repeated: "),
     "acknowledges-first": Sabotage("acknowledging only after the commit", BrokenConsumer, ["consumers killed"], _LOST),
+    "skips-barrier": Sabotage("the durability barrier", BrokenConsumer, [BEFORE_BARRIER], _LOST),
     "skips-row-check": Sabotage("the barrier's check of the ledger rows", BrokenConsumer, [BEFORE_BARRIER], _LOST),
-    "applies-versions-again": Sabotage("versions must be newer: `<=` for `<`", BrokenConsumer, ["consumers paused"], "outdated: "),
-    "publishes-before-it-seals": Sabotage("sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs, and 0 stand-bys"),
-    "publishes-anywhere": Sabotage("looking at a stream's marker", BrokenRelay, ["streams deleted unread"], _LOST),
-    "ignores-epochs": Sabotage("the epoch", BrokenRelay, ["PostgreSQL failovers, some lost"], _LOST),
-}  # fmt: skip
+    "applies-versions-again": Sabotage("strict version comparison", BrokenConsumer, _PAUSES, "outdated: "),
+    "publishes-before-it-seals": Sabotage(
+        "sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs after 0 promotions"
+    ),
+    "ignores-markers": Sabotage("stream marker check", BrokenRelay, ["streams deleted unread"], _LOST),
+    "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], _LOST),
+    "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: ", soak_only=True),
+    "forgets-versions": Sabotage("version tracking", BrokenConsumer, _PAUSES, "outdated: ", soak_only=True),
+    "reads-then-writes": Sabotage(
+        "the handler's atomic update", BrokenConsumer, _PAUSES, "consumer balances", soak_only=True
+    ),
+    "polls-by-last-position": Sabotage("polling by snapshot", BrokenRelay, _LOSSES, _LOST, soak_only=True),
+    "publishes-backwards": Sabotage(
+        "order within a batch", BrokenRelay, ["relays paused"], "disordered: ", soak_only=True
+    ),
+    "ignores-deletions": Sabotage(
+        "republishing deleted entries", BrokenRelay, ["entries deleted unread"], "undelivered: ", soak_only=True
+    ),
+}
 
 
 def by_soak(name: str) -> str:
-    """What it says of the promise that is broken; nothing if it does not notice."""
-    _, whose, faults, complaint = SABOTAGES[name]
-    broken = type(name, (whose,), {"whats": [name], "with_faults": faults})
+    """Return the soak test's report if it contains the expected violation, otherwise an empty string."""
+    sabotage = SABOTAGES[name]
+    broken = type(name, (sabotage.soak,), {"sabotages": [name], "with_faults": sabotage.faults})
     with broken(seed=5) as running:
-        running.patience_seconds = 10  # what is lost never comes
+        running.stall_seconds = 10  # lost events never arrive
         try:
-            running.run(10, most_pause_seconds=3)
+            running.run(10, max_pause_seconds=3)
         except AssertionError as error:
-            assert all(process.poll() is None for process in (*running.relays, *running.consumers)), "one just stopped"
-            return str(error) if re.search(complaint, str(error)) else ""
+            assert all(process.poll() is None for process in (*running.relays, *running.consumers)), "a process exited"
+            return str(error) if re.search(sabotage.violation, str(error)) else ""
     return ""
 
 
-#: Breaks the code, and then is the module that follows.
+#: Applies the sabotage in the first argument, then runs the module in the second.
 _BROKEN = """
 import runpy, sys
 from tests.faults import sabotage
-(sabotage.RELAYS | sabotage.CONSUMERS).get(sys.argv.pop(1), int)()
+sabotage.apply(sys.argv.pop(1))
 runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 """
 
 
 def by(*program: str) -> Callable[[str], str]:
     def prove(name: str) -> str:
-        command = ["timeout", str(MOST_SECONDS), sys.executable, "-uc", _BROKEN, name, *program]
+        command = ["timeout", str(TIMEOUT_SECONDS), sys.executable, "-uc", _BROKEN, name, *program]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
             assert running.stdout
-            said = ""
+            output = ""
             for line in running.stdout:
-                said += line
-                if re.search("[Rr]epeat it|undisturbed: ", line):
+                output += line
+                if re.search("[Tt]o reproduce|undisturbed: ", line):
                     running.terminate()
-                    return said
-        assert running.returncode in (0, 124), said  # has gone through it, or was too slow
+                    return output
+        assert running.returncode in (0, 124), output  # passed or timed out
         return ""
 
     return prove
@@ -104,37 +130,39 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.proof.sabotage", description=__doc__)
     parser.add_argument("--only", choices=SABOTAGES, action="append", help="default: all")
     parser.add_argument("--by", choices=PROOFS, action="append", help="default: all")
-    parser.add_argument("--afresh", action="store_true", help="also what was tried before (build/sabotage.json)")
-    parser.add_argument("--verbose", action="store_true", help="what each proof says")
-    parser.add_argument("--record", action="store_true", help="note the figures in the documentation")
+    parser.add_argument("--afresh", action="store_true", help="ignore saved progress (build/sabotage.json)")
+    parser.add_argument("--verbose", action="store_true", help="print each proof's report")
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     given = parser.parse_args()
     found: dict[str, dict[str, float | None]] = (
-        json.loads(DONE.read_text()) if DONE.exists() and not given.afresh else {}
+        json.loads(PROGRESS.read_text()) if PROGRESS.exists() and not given.afresh else {}
     )
     for name in given.only or SABOTAGES:
-        for proof in given.by or PROOFS:
+        for proof in given.by or (["soak"] if SABOTAGES[name].soak_only else PROOFS):
             if proof not in found.setdefault(name, {}):
-                begun = time.monotonic()
-                said = PROOFS[proof](name)
-                found[name][proof] = round(time.monotonic() - begun) if said else None
-                DONE.parent.mkdir(exist_ok=True)
-                DONE.write_text(json.dumps(found))
+                started_at = time.monotonic()
+                output = PROOFS[proof](name)
+                found[name][proof] = round(time.monotonic() - started_at) if output else None
+                PROGRESS.parent.mkdir(exist_ok=True)
+                PROGRESS.write_text(json.dumps(found))
                 if given.verbose:
-                    print(said, flush=True)
-            print(f"{name}: {_noticed({proof: found[name][proof]})}", flush=True)
+                    print(output, flush=True)
+            print(f"{name}: {_detections({proof: found[name][proof]})}", flush=True)
     rows = [
-        {"taken out": SABOTAGES[name].what, "noticed by": _noticed(found[name])} for name in SABOTAGES if name in found
+        {"safeguard removed": SABOTAGES[name].safeguard, "detected by": _detections(found[name])}
+        for name in SABOTAGES
+        if name in found
     ]
-    wrong = [row for row in rows if (row["noticed by"] == "nobody") != (row["taken out"] == NOTHING)]
+    wrong = [row for row in rows if (row["detected by"] == "none") != (row["safeguard removed"] == CONTROL)]
     if given.record:
-        record("sabotage", {"sabotages": len(rows) - 1, "unnoticed": len(wrong), "rows": rows})
-    if not (given.only or given.by):  # all is done
-        DONE.unlink()
+        record("sabotage", {"sabotages": len(rows) - 1, "undetected": len(wrong), "rows": rows})
+    if not (given.only or given.by):  # the run is complete
+        PROGRESS.unlink()
     return int(bool(wrong))
 
 
-def _noticed(by: Mapping[str, float | None]) -> str:
-    return ", ".join(f"{proof} after {seconds} s" for proof, seconds in by.items() if seconds) or "nobody"
+def _detections(by: Mapping[str, float | None]) -> str:
+    return ", ".join(f"{proof} after {seconds} s" for proof, seconds in by.items() if seconds) or "none"
 
 
 if __name__ == "__main__":

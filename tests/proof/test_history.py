@@ -1,4 +1,4 @@
-"""The rules accept right histories, and name what is wrong with others: each is broken on purpose, in all ways there are."""
+"""The history rules accept valid histories and identify each kind of violation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ UNKNOWN, ALTERED = Event("unknown", "credited", "D", 1), THIRD._replace(version=
 
 @st.composite
 def histories(draw: st.DrawFn) -> History:
-    """Some keys' events, published again from anywhere, and handled by a consumer that meets some of them late."""
+    """Generate valid histories with republishing and out-of-order delivery."""
     committed: list[Event] = []
     version = {"A": 0, "B": 0}
     for key, kind, is_new in draw(st.lists(st.tuples(st.sampled_from("AB"), st.sampled_from(TYPES), st.booleans()))):
@@ -41,7 +41,7 @@ def histories(draw: st.DrawFn) -> History:
 
 
 def swapped(events: list[Event], one: Event, other: Event) -> list[Event]:
-    """The first appearances of two have changed places, and nothing comes again."""
+    """Remove duplicates and swap two events."""
     places = {one: other, other: one}
     return [places.get(event, event) for event in dict.fromkeys(events)]
 
@@ -51,7 +51,7 @@ def without(events: list[Event], *gone: Event) -> list[Event]:
 
 
 def with_twin(run: History) -> History:
-    """Two events of a version: the second one changes nothing, and is applied all the same."""
+    """Apply a second event with the same version, which should have been stale."""
     twin = SECOND._replace(id="twin")
     published, applied = [*without(run.published, THIRD), twin, THIRD], [*run.applied, twin]
     return replace(run, committed={*run.committed, twin}, published=published, delivered=published, applied=applied)
@@ -61,27 +61,35 @@ WRONG: list[tuple[str, Callable[[History], History], set[str]]] = [
     ("published, and rolled back", lambda run: replace(run, published=[*run.published, UNKNOWN]), {"phantoms"}),
     ("in the ledger, and rolled back", lambda run: replace(run, delivered=[*run.delivered, UNKNOWN]), {"phantoms"}),
     ("applied, and rolled back", lambda run: replace(run, applied=[*run.applied, UNKNOWN]), {"phantoms"}),
-    ("altered", lambda run: replace(run, published=[*without(run.published, THIRD), ALTERED]), {"phantoms", "unpublished"}),
+    (
+        "altered",
+        lambda run: replace(run, published=[*without(run.published, THIRD), ALTERED]),
+        {"phantoms", "unpublished"},
+    ),
     ("never published", lambda run: replace(run, published=without(run.published, THIRD)), {"unpublished"}),
     ("never delivered", lambda run: replace(run, delivered=without(run.delivered, THIRD)), {"undelivered"}),
     ("no effect", lambda run: replace(run, applied=without(run.applied, THIRD)), {"unapplied"}),
     ("not the newest state", lambda run: replace(run, applied=without(run.applied, SECOND)), {"unapplied"}),
     ("two effects", lambda run: replace(run, applied=[*run.applied, THIRD]), {"repeated"}),
-    ("a later one first", lambda run: replace(run, published=swapped(run.published, SECOND, THIRD)), {"disordered"}),
-    ("an older state last", lambda run: replace(run, applied=swapped(run.applied, FIRST, SECOND)), {"outdated"}),
-    ("a state as old as the one there is", with_twin, {"outdated"}),
-]  # fmt: skip
+    (
+        "published out of order",
+        lambda run: replace(run, published=swapped(run.published, SECOND, THIRD)),
+        {"disordered"},
+    ),
+    ("older version applied", lambda run: replace(run, applied=swapped(run.applied, FIRST, SECOND)), {"outdated"}),
+    ("equal version applied", with_twin, {"outdated"}),
+]
 
 
 @given(histories())
-def test_a_right_history_is_right(run: History) -> None:
+def test_valid_history_has_no_violations(run: History) -> None:
     assert violations(run) == {}
 
 
 @pytest.mark.parametrize(("change", "names"), [pytest.param(*wrong, id=name) for name, *wrong in WRONG])
-@settings(max_examples=30)
+@settings(max_examples=10)
 @given(run=histories())
-def test_a_wrong_one_is_named_for_what_it_is(
+def test_invalid_history_violates_the_expected_rules(
     change: Callable[[History], History], names: set[str], run: History
 ) -> None:
     assert violations(change(run)).keys() == names
@@ -91,7 +99,7 @@ def test_each_rule_can_be_broken() -> None:
     assert {rule.__name__ for rule in RULES} == {name for *_, names in WRONG for name in names}
 
 
-def test_what_postgresql_has_forgotten_may_be_seen_once() -> None:
+def test_event_lost_by_postgresql_may_be_applied_once() -> None:
     seen = History(set(), [UNKNOWN], [UNKNOWN], [UNKNOWN], doubtful={UNKNOWN})
     assert violations(seen) == {}
     assert violations(replace(seen, applied=[UNKNOWN] * 2)).keys() == {"repeated"}

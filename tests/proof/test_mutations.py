@@ -1,4 +1,4 @@
-"""What is changed is what decides, and the changed text is still a program."""
+"""Mutations change only logic, and the result still compiles."""
 
 from __future__ import annotations
 
@@ -31,24 +31,31 @@ if a == 'x == y' and n > 0 then call('HSET', key, 'a', n) end
             ".py",
             PYTHON,
             {
-                ("<", "<="), ("1", "2"), ("a < 1", "True"), ("not ", ""), ("b", "False"), ("self.done(a, b)", "pass"),
-                ("a, b", "b, a"), ("return", "pass"), ("a = %s", "(TRUE OR (a = %s))"), ("ORDER BY a", ""), ("<=", "<"),
+                ("<", "<="),
+                ("1", "2"),
+                ("a < 1", "True"),
+                ("not ", ""),
+                ("b", "False"),
+                ("self.done(a, b)", "pass"),
+                ("a, b", "b, a"),
+                ("return", "pass"),
+                ("a = %s", "(TRUE OR (a = %s))"),
+                ("ORDER BY a", ""),
+                ("<=", "<"),
             },
         ),
         (".lua", LUA, {("==", "~="), ("and", "or"), (">", ">="), ("0", "1"), ("call('HSET', key, 'a', n)", "")}),
     ],
-)  # fmt: skip
-def test_what_decides_is_changed_and_nothing_else(
-    tmp_path: Path, suffix: str, text: str, some: set[tuple[str, str]]
-) -> None:
+)
+def test_only_logic_is_mutated(tmp_path: Path, suffix: str, text: str, some: set[tuple[str, str]]) -> None:
     path = tmp_path / f"module{suffix}"
     path.write_text(text)
 
     found = mutations(path, path.name)
 
     assert some <= {(text[one.start : one.end], one.new) for one in found}
-    told = ("Not this", "Nor this", "_log", "-- nothing")
-    assert not [one for one in found if text.splitlines()[one.line - 1].strip().startswith(told)]
+    ignored = ("Not this", "Nor this", "_log", "-- nothing")
+    assert not [one for one in found if text.splitlines()[one.line - 1].strip().startswith(ignored)]
     assert len({one.name for one in found}) == len(found)
     for one in found if suffix == ".py" else ():
         compile(one.applied(text), path.name, "exec")

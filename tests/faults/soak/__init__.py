@@ -1,6 +1,6 @@
-"""Everything that can go wrong, at random, under load, for as long as you like: ``make soak SECONDS=600``.
+"""Inject random faults under load: ``make soak SECONDS=600``.
 
-Writers credit accounts and record events while relays and consumers run as processes of their own behind proxies. Faults
-come at random. Afterwards nobody helps: the processes must come to rest by themselves, and then every invariant is checked
-against the outbox, which is the truth. Ctrl-C ends the faults early; what there is then is checked.
+Writers credit accounts and record events while relays and consumers run as separate processes behind proxies. When the
+faults stop, the system must recover unaided, and every invariant is checked against the outbox. Ctrl-C stops the faults
+early and runs the checks.
 """

@@ -1,4 +1,4 @@
-"""The program; see the package."""
+"""Command line of the soak test."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
-from tests.faults.soak.run import KINDS, LOST_COMMITS, BrokenOff, Soak
+from tests.faults.soak.run import KINDS, LOST_COMMITS, FaultInjectionError, Soak
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
-#: What a run has done, until it has done all.
-DONE = ROOT / "build/soak.json"
+#: Progress of an unfinished run.
+PROGRESS = ROOT / "build/soak.json"
 
 
 class Slice(NamedTuple):
-    """What one set of servers goes through."""
+    """The part of a run that uses one server configuration."""
 
     seed: int
     seconds: float
@@ -34,121 +34,119 @@ class Slice(NamedTuple):
     bouncer: bool
 
     def __str__(self) -> str:
-        """The command that repeats it."""
+        """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
-def slices(given: argparse.Namespace, seed: int) -> Iterator[Slice]:
-    """Each has the next kind and other servers, unless they were asked for; the first one has the usual ones."""
-    number = max(1, round(given.seconds / given.slice))
+def slices(args: argparse.Namespace, seed: int) -> Iterator[Slice]:
+    """Split a run into slices, rotating through the configurations that the options leave open."""
+    number = max(1, round(args.seconds / args.slice))
     redis, postgres = list(redis_servers()), sorted(postgres_servers(), reverse=True)
-    for turn in range(number):
+    for part in range(number):
         yield Slice(
-            seed + turn,
-            given.seconds / number,
-            given.kind or list(KINDS)[turn % len(KINDS)],
-            given.server or redis[(turn + turn // len(KINDS)) % len(redis)],
-            given.postgres or postgres[turn % len(postgres)],
-            given.bouncer or turn // 2 % 2 == 1,
+            seed + part,
+            args.seconds / number,
+            args.kind or list(KINDS)[part % len(KINDS)],
+            args.server or redis[(part + part // len(KINDS)) % len(redis)],
+            args.postgres or postgres[part % len(postgres)],
+            args.bouncer or part // 2 % 2 == 1,
         )
 
 
 def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.faults.soak", description=soak.__doc__)
     parser.add_argument("seconds", nargs="?", type=float, default=60)
-    parser.add_argument("--slice", type=float, default=300, help="seconds after which other servers have their turn")
-    parser.add_argument("--seed", type=int, help="of the faults' order")
+    parser.add_argument("--slice", type=float, default=300, help="seconds per server configuration")
+    parser.add_argument("--seed", type=int, help="seed for the order of faults")
     kinds = parser.add_mutually_exclusive_group()
     for kind in KINDS:
         kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind)
-    parser.add_argument("--server", help="a name of outbox.embedded.redis_servers()")
-    parser.add_argument("--postgres", help="a name of postgres_servers()")
-    parser.add_argument("--bouncer", action="store_true", help="everything goes to PostgreSQL through PgBouncer")
-    parser.add_argument("--log", type=Path, help="file for what relays and consumers say")
-    parser.add_argument("--record", action="store_true", help="note the figures in the documentation")
+    parser.add_argument("--server", help="Redis server, such as redis7")
+    parser.add_argument("--postgres", help="PostgreSQL server, such as postgres15")
+    parser.add_argument("--bouncer", action="store_true", help="connect to PostgreSQL through PgBouncer")
+    parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str]) -> int:
-    given, asked = options(arguments), shlex.join(arguments)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # and the processes with us
-    before = json.loads(DONE.read_text()) if DONE.exists() else {}
+    args, asked = options(arguments), shlex.join(arguments)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes
+    before = json.loads(PROGRESS.read_text()) if PROGRESS.exists() else {}
     if before.get("asked") != asked:
-        before = {"asked": asked, "seed": given.seed or int(time.time()), "done": {}}
+        before = {"asked": asked, "seed": args.seed or int(time.time()), "done": {}}
     done: dict[str, dict[str, Any]] = before["done"]
-    plan = list(slices(given, before["seed"]))
+    plan = list(slices(args, before["seed"]))
     if done:
-        print(f"{len(done)} of {len(plan)} slices were done before; rm {DONE} to begin anew")
-    for turn in plan:
-        if str(turn) in done:
+        print(f"{len(done)} of {len(plan)} slices are already complete; delete {PROGRESS} to start over")
+    for part in plan:
+        if str(part) in done:
             continue
-        print(f"\n{turn}", flush=True)
-        found, stopped = run(turn, given.log and given.log.resolve())
+        print(f"\n{part}", flush=True)
+        found, stopped = run(part, args.log and args.log.resolve())
         if found and not (stopped and len(plan) > 1):
-            done[str(turn)] = found
-            DONE.parent.mkdir(exist_ok=True)
-            DONE.write_text(json.dumps(before, indent=1))
+            done[str(part)] = found
+            PROGRESS.parent.mkdir(exist_ok=True)
+            PROGRESS.write_text(json.dumps(before, indent=1))
         if stopped:
             break
-    code = summary(done, given.record)
+    code = summary(done, args.record)
     if left := len(plan) - len(done):
-        print(f"{left} of {len(plan)} slices are left; the same command goes on with them")
+        print(f"{left} of {len(plan)} slices remain; run the same command to resume")
         return 1
-    DONE.unlink()
+    PROGRESS.unlink()
     return code
 
 
-def run(turn: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
-    """What came of it, None: nothing is known; and whether somebody has ended it early."""
+def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
+    """Return the slice's result (None if aborted) and whether it was interrupted."""
     violations, began, stopped = "", time.monotonic(), False
     with Soak(
-        turn.seed, turn.kind, server=turn.server, postgres=turn.postgres, pooled=turn.bouncer, log=log
+        part.seed, part.kind, server=part.server, postgres=part.postgres, pooled=part.bouncer, log=log
     ) as running:
 
         def end_early(*_: object) -> None:
             nonlocal stopped
             stopped = True
-            signal.signal(signal.SIGINT, signal.default_int_handler)  # the next one ends everything
+            signal.signal(signal.SIGINT, signal.default_int_handler)  # a second Ctrl-C exits
             print("\nno more faults; checking (Ctrl-C again to give up)", file=sys.stderr)
             running.ended.set()
 
         before = signal.signal(signal.SIGINT, end_early)
         try:
-            running.run(turn.seconds)
+            running.run(part.seconds)
         except AssertionError as error:
             violations = str(error)
-        except BrokenOff as error:
-            print(f"\nbroken off, and so not counted: {error}", flush=True)
+        except FaultInjectionError as error:
+            print(f"\naborted and not counted: {error}", flush=True)
             return None, stopped
         finally:
             signal.signal(signal.SIGINT, before)
         tally = Counter({"faults": sum(running.tally[name] for name in running.faults())}) + running.tally
     print(
-        f"\n{tally['faults']:,} faults, {tally['events']:,} events, {time.monotonic() - began:.0f} s with what came before "
-        f"and after; {'VIOLATED:' if violations else 'every invariant holds'}\n{violations}",
+        f"\n{tally['faults']:,} faults, {tally['events']:,} events, {time.monotonic() - began:.0f} s including setup "
+        f"and checks; {'VIOLATED:' if violations else 'every invariant holds'}\n{violations}",
         flush=True,
     )
-    return {"seconds": turn.seconds, "tally": tally, "violations": violations}, stopped
+    return {"seconds": part.seconds, "tally": tally, "violations": violations}, stopped
 
 
-def summary(done: Mapping[str, dict[str, Any]], noted: bool) -> int:
+def summary(done: Mapping[str, dict[str, Any]], save: bool) -> int:
     tally: Counter[str] = Counter()
     for each in done.values():
         tally.update(each["tally"])
     for what, number in tally.most_common():
         print(f"{number:12,} {what}")
-    violated = {turn: each["violations"] for turn, each in done.items() if each["violations"]}
-    for turn, violations in violated.items():
-        print(f"\nviolated, to be repeated by {turn}\n{violations}")
-    if noted:
+    violated = {part: each["violations"] for part, each in done.items() if each["violations"]}
+    for part, violations in violated.items():
+        print(f"\ninvariants violated; to reproduce: {part}\n{violations}")
+    if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        figures = {
-            name: tally[name] for name in ("faults", "events", "entries that were published again", LOST_COMMITS)
-        }
-        record("soak", {"minutes": minutes, "sets of servers": len(done), **figures, "violations": len(violated)})
+        figures = {name: tally[name] for name in ("faults", "events", "republished entries", LOST_COMMITS)}
+        record("soak", {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
-        print("every invariant holds: nothing lost, nothing twice, no order inverted, nobody restarted by hand")
+        print("every invariant holds: no lost, duplicated or reordered events, and no manual restarts")
     return int(bool(violated))
 
 

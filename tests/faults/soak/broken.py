@@ -1,4 +1,4 @@
-"""A soak of which one kind of process is broken on purpose; see `tests.faults.sabotage`."""
+"""Soak tests with sabotaged relays or consumers; see `tests.faults.sabotage`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from tests.faults.soak.servers import Fault
 
 
 class Sabotaged(Soak):
-    """One kind of process is replaced by a broken one, and few things go wrong."""
+    """A soak test restricted to `with_faults`. Subclasses choose the processes that get the `sabotages`."""
 
-    whats: tuple[str, ...] = ()
+    sabotages: tuple[str, ...] = ()
     with_faults: tuple[str, ...] = ()
 
     def _broken(self) -> subprocess.Popen[bytes]:
-        return self._start("tests.faults.sabotage", *self.whats)
+        return self._start("tests.faults.sabotage", *self.sabotages)
 
     def faults(self) -> dict[str, Fault]:
         return {name: fault for name, fault in super().faults().items() if name in self.with_faults}

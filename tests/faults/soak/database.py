@@ -1,4 +1,4 @@
-"""The PostgreSQL side of the soak: a server behind a proxy, behind a pooler if wanted, and stand-bys that take over."""
+"""PostgreSQL for the soak test: a server behind a proxy, an optional pooler, and standbys for failover."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ _HAS_UNFLUSHED_COMMITS = """
 
 
 class Database:
-    """Outbox, ledger, and the accounts of both sides.
+    """Holds the outbox, the ledger, and the producer and consumer accounts.
 
     Attributes:
-        url: for relays, consumers and writers.
-        server: the one that is the primary now.
-        promotions: how many servers have followed on the first one.
-        went_back: from when to when (`time.monotonic`) commits did not reach the stand-by that took over.
+        url: Connection URL for relays, consumers and writers.
+        server: The current primary.
+        promotions: Number of standbys promoted.
+        loss_windows: `time.monotonic` intervals in which commits did not reach the promoted standby.
     """
 
-    def __init__(self, chance: random.Random, keys: int, *, name: str = "", pooled: bool = False) -> None:
-        self._chance, self._stack = chance, ExitStack()
+    def __init__(self, rng: random.Random, keys: int, *, name: str = "", pooled: bool = False) -> None:
+        self._rng, self._stack = rng, ExitStack()
         found = postgres_servers()
         self._binaries = Path(name) if "/" in name else found[name or max(found)]
         self.server = self._stack.enter_context(PostgresServer(binaries=self._binaries))
@@ -62,31 +62,31 @@ class Database:
         if self._pooler:
             self.url = self._pooler.through(self.url)
         self.promotions = 0
-        self.went_back: list[tuple[float, float]] = []
+        self.loss_windows: list[tuple[float, float]] = []
 
     def close(self) -> None:
         self._stack.close()
 
     def connect(self) -> psycopg.Connection[tuple[object, ...]]:
-        """Directly, in autocommit mode."""
+        """Connect in autocommit mode, bypassing the proxy."""
         return psycopg.connect(self.server.url, autocommit=True)
 
     def faults(self) -> dict[str, Fault]:
         return {
-            # Not longer: nothing at all on a connection that is open is for the operating system to notice.
-            **connection_faults("PostgreSQL", self._proxy, self._chance, deaf_seconds=(0.5, 3)),
+            # Kept short: detecting a silent open connection is left to the operating system.
+            **connection_faults("PostgreSQL", self._proxy, self._rng, blackhole_seconds=(0.5, 3)),
             "PostgreSQL killed": self._kill,
             "backends terminated": self._terminate,
             **({"poolers killed": self._kill_pooler} if self._pooler else {}),
         }
 
     def rare_faults(self) -> dict[str, Fault]:
-        """Such as leave a copy of the data each time."""
+        """Return the faults that are rationed because each copies the data directory."""
         if not os.access(self._binaries / "pg_basebackup", os.X_OK):
             return {}
         return {
-            "PostgreSQL failovers, nothing lost": self._fail_over_in_step,
-            "PostgreSQL failovers, some lost": self._fail_over_behind,
+            "PostgreSQL failovers, nothing lost": self._fail_over_synchronous,
+            "PostgreSQL failovers, some lost": self._fail_over_lagging,
         }
 
     def kill_before_barrier(self, resume_consumers: Callable[[], None]) -> int:
@@ -112,7 +112,7 @@ class Database:
 
     def _kill(self) -> None:
         self.server.kill()
-        time.sleep(self._chance.uniform(0, 0.5))
+        time.sleep(self._rng.uniform(0, 0.5))
         self.server.start()
 
     def _terminate(self) -> None:
@@ -125,33 +125,33 @@ class Database:
     def _kill_pooler(self) -> None:
         assert self._pooler is not None
         self._pooler.kill()
-        time.sleep(self._chance.uniform(0, 0.5))
+        time.sleep(self._rng.uniform(0, 0.5))
         self._pooler.start()
 
-    def _fail_over_in_step(self) -> None:
-        """What anybody was told to be committed is on the stand-by."""
+    def _fail_over_synchronous(self) -> None:
+        """Fail over to a synchronous standby, which has every confirmed commit."""
         standby = self._standby()
         with self.connect() as connection:
             connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
             connection.execute("SELECT pg_reload_conf()")
             query = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
-            eventually(lambda: connection.execute(query).fetchone() == (1,), 60, "the stand-by is in step")
-        time.sleep(self._chance.uniform(0.2, 1))
-        self._turn(standby)
+            eventually(lambda: connection.execute(query).fetchone() == (1,), 60, "the standby is synchronous")
+        time.sleep(self._rng.uniform(0.2, 1))
+        self._promote(standby)
 
-    def _fail_over_behind(self) -> None:
+    def _fail_over_lagging(self) -> None:
         standby = self._standby()
         begin = time.monotonic()
         hold_back(self.server, standby)
-        time.sleep(self._chance.uniform(0.2, 1))
-        self._turn(standby)
-        self.went_back.append((begin, time.monotonic()))
+        time.sleep(self._rng.uniform(0.2, 1))
+        self._promote(standby)
+        self.loss_windows.append((begin, time.monotonic()))
 
     def _standby(self) -> PostgresServer:
         copy = base_backup(self.server, self._binaries, "standby")
         return self._stack.enter_context(PostgresServer(copy, binaries=self._binaries))
 
-    def _turn(self, standby: PostgresServer) -> None:
+    def _promote(self, standby: PostgresServer) -> None:
         self.server.kill()
         promote(standby)
         self._proxy.redirect(port_of(standby.url))

@@ -1,4 +1,4 @@
-"""What the soak's consumers do: they keep accounts, and write down what they did: ``consumer run tests.faults.soak.handlers:ledger``."""
+"""The soak test's consumer, which maintains balances and records every effect."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
 from tests.support.relay_harness import LATEST, TOPIC
 
-#: `effects` has no unique constraint, so that a double effect is a row.
+#: `effects` has no unique constraint, so duplicate effects appear as rows.
 TABLES = """
     CREATE TABLE public.effects (
         number bigint GENERATED ALWAYS AS IDENTITY, event_id uuid, type text, key text, version bigint, amount bigint
@@ -19,17 +19,17 @@ TABLES = """
     CREATE TABLE public.balances (key text PRIMARY KEY, amount bigint)
 """
 
-#: So many of a handler's calls fail, after their effect.
-FAILING = 0.02
+#: Fraction of handler calls that fail after writing their effect.
+FAILURE_RATE = 0.02
 
 
-def now_and_then() -> None:
-    if random.random() < FAILING:
-        raise RuntimeError("now and then")
+def fail_randomly() -> None:
+    if random.random() < FAILURE_RATE:
+        raise RuntimeError("injected failure")
 
 
 def credit(event: Envelope, session: Session) -> None:
-    note_effect(event, session)
+    record_effect(event, session)
     session.execute(
         text(
             "INSERT INTO public.balances AS b VALUES (:key, :amount) "
@@ -37,11 +37,11 @@ def credit(event: Envelope, session: Session) -> None:
         ),
         {"key": event.key, "amount": event.payload["amount"]},
     )
-    now_and_then()
+    fail_randomly()
 
 
-def note_effect(event: Envelope, session: Session) -> None:
-    """Without a look at what is there: once, and in which order, is the consumer's to keep."""
+def record_effect(event: Envelope, session: Session) -> None:
+    """Insert unconditionally: deduplication and ordering are the library's responsibility."""
     session.execute(
         text(
             "INSERT INTO public.effects (event_id, type, key, version, amount) "
@@ -52,8 +52,8 @@ def note_effect(event: Envelope, session: Session) -> None:
 
 
 def limit(event: Envelope, session: Session) -> None:
-    note_effect(event, session)
-    now_and_then()
+    record_effect(event, session)
+    fail_randomly()
 
 
 def consumer(credit: Handler = credit) -> Consumer:

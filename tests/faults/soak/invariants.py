@@ -1,4 +1,4 @@
-"""What must hold when everything has come to rest: the promises, by the history of the run, and that books balance."""
+"""Checks after the system has settled: the history satisfies the guarantees, and balances agree."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any, LiteralString
 import redis
 
 from tests.faults.soak.database import Database
+from tests.faults.soak.recorder import StreamRecorder
 from tests.faults.soak.servers import Servers
-from tests.faults.soak.witness import Witness
 from tests.faults.soak.writers import Writers
 from tests.proof import history
 from tests.support.relay_harness import TOPIC, history_of, recorded
@@ -20,36 +20,39 @@ from tests.support.waiting import eventually
 #: Events that the consumer has not processed.
 UNPROCESSED = """
     SELECT count(*) FROM public.outbox o WHERE topic = %s AND NOT EXISTS (
-        SELECT FROM public.processed_messages p WHERE p.consumer = 'ledger' AND p.event_id = o.event_id AND p.outcome <> 'waiting')
+        SELECT FROM public.processed_messages p
+        WHERE p.consumer = 'ledger' AND p.event_id = o.event_id AND p.outcome <> 'waiting')
 """
-#: What waits, to see why.
+#: Diagnostics for unprocessed events.
 WAITING = """
     SELECT reason, attempts, tries, starts, lease IS NULL, count(*), min(next_attempt_at - now())::text
     FROM public.message_failures GROUP BY 1, 2, 3, 4, 5 ORDER BY 6 DESC LIMIT 10
 """
 LEFT = """
-    SELECT p.outcome, o.type, count(*), min(p.processed_at)::text, max(p.processed_at)::text, min(o.event_id::text), now()::text
+    SELECT p.outcome, o.type, count(*), min(p.processed_at)::text, max(p.processed_at)::text,
+           min(o.event_id::text), now()::text
     FROM public.outbox o LEFT JOIN public.processed_messages p ON p.consumer = 'ledger' AND p.event_id = o.event_id
     WHERE o.topic = %s AND p.outcome IS DISTINCT FROM 'applied' AND p.outcome IS DISTINCT FROM 'stale' GROUP BY 1, 2
 """
 
-#: What there must be none of, and how it is found. Together: what producers did to their accounts, what they recorded, what
-#: arrived, and what consumers did to theirs are the same, by key.
-NONE: dict[str, LiteralString] = {
-    "producers' accounts that are not what their events say": """
+#: Queries that must return no rows. Together they show that producer balances, recorded events, effects and consumer
+#: balances agree for each key.
+MUST_BE_EMPTY: dict[str, LiteralString] = {
+    "producer balances that differ from their events": """
         SELECT key FROM public.accounts a LEFT JOIN (
-            SELECT key, count(DISTINCT version) AS version, sum((convert_from(data, 'UTF8')::json ->> 'amount')::bigint) AS balance
+            SELECT key, count(DISTINCT version) AS version,
+                   sum((convert_from(data, 'UTF8')::json ->> 'amount')::bigint) AS balance
             FROM public.outbox GROUP BY key) o USING (key)
         WHERE (a.version, a.balance) IS DISTINCT FROM (coalesce(o.version, 0), coalesce(o.balance, 0))""",
-    "effects of another amount than was recorded": """
+    "effects whose amount differs from the event": """
         SELECT event_id FROM public.effects e JOIN public.outbox o USING (event_id)
         WHERE e.amount IS DISTINCT FROM (convert_from(data, 'UTF8')::json ->> 'amount')::bigint""",
-    "consumers' accounts that are not the sum of the effects": """
+    "consumer balances that differ from the sum of the effects": """
         SELECT key FROM public.balances b FULL JOIN (
             SELECT key, sum(amount) AS amount FROM public.effects WHERE type = 'credited' GROUP BY key) e USING (key)
         WHERE b.amount IS DISTINCT FROM e.amount""",
     "dead letters": "SELECT event_id FROM public.dead_letters",
-    "events that wait": "SELECT event_id FROM public.message_failures",
+    "pending retries": "SELECT event_id FROM public.message_failures",
 }
 
 
@@ -57,27 +60,27 @@ class Invariants:
     """Collects every violation, so that one does not hide another.
 
     Args:
-        patience_seconds: how long nothing may happen while something is left to do.
+        stall_seconds: Maximum time without progress while work remains.
 
     Attributes:
-        violations: sentences.
-        facts: what there was, for the tally.
+        violations: A description of each violation.
+        facts: Counts to add to the tally.
     """
 
     def __init__(
-        self, database: Database, servers: Servers, witness: Witness, writers: Writers, patience_seconds: float
+        self, database: Database, servers: Servers, recorder: StreamRecorder, writers: Writers, stall_seconds: float
     ) -> None:
         self.violations: list[str] = []
         self.facts: Counter[str] = Counter()
-        self._servers, self._witness, self._writers = servers, witness, writers
-        self._went_back = database.went_back
+        self._servers, self._recorder, self._writers = servers, recorder, writers
+        self._loss_windows = database.loss_windows
         with database.connect() as self._db:
-            self._comes_to_rest(patience_seconds)
-            self._keeps_promises()
+            self._wait_until_idle(stall_seconds)
+            self._check_history()
             (epochs,) = self._rows("SELECT count(*) FROM public.outbox_epoch")[0]
             if epochs != 1 + database.promotions:
-                self.violations.append(f"{epochs} epochs, and {database.promotions} stand-bys were promoted")
-            for what, query in NONE.items():
+                self.violations.append(f"{epochs} epochs after {database.promotions} promotions")
+            for what, query in MUST_BE_EMPTY.items():
                 if rows := self._rows(query):
                     self.violations.append(f"{len(rows)} {what}, such as {rows[0][0]}")
 
@@ -91,11 +94,11 @@ class Invariants:
     def _rows(self, query: str, *parameters: Any) -> list[tuple[Any, ...]]:
         return self._db.execute(query, parameters).fetchall()
 
-    def _comes_to_rest(self, seconds: float) -> None:
+    def _wait_until_idle(self, seconds: float) -> None:
         events = recorded(self._db)
         with self._violation():
             left, least = self._unprocessed(), 1 << 62
-            while 0 < left < least:  # slow is not stuck: it goes on for as long as it gets nearer
+            while 0 < left < least:  # keep waiting while there is progress
                 least = left
                 try:
                     eventually(
@@ -109,13 +112,13 @@ class Invariants:
                     ) from None
                 left = self._unprocessed()
         with self._violation():
-            eventually(lambda: events <= self._witness.events, seconds, "all events were in a stream")
+            eventually(lambda: events <= self._recorder.events, seconds, "all events were in a stream")
         for stream in self._servers.streams:
             with self._violation():
                 errors = (redis.RedisError, LookupError, ValueError)
                 eventually(lambda s=stream: self._drained(s), seconds, f"no backlog of {stream}", ignoring=errors)
         with self._violation():
-            self._witness.check()
+            self._recorder.check()
 
     def _unprocessed(self) -> int:
         return int(self._rows(UNPROCESSED, TOPIC)[0][0])
@@ -129,21 +132,21 @@ class Invariants:
                 for group in groups
             )
 
-    def _keeps_promises(self) -> None:
-        """A stand-by that took over did not have all; what was answered meanwhile is in doubt, and only that."""
-        there, answered, tried = recorded(self._db), self._writers.committed, self._writers.tried
-        gone = {
+    def _check_history(self) -> None:
+        """Check the history. A failover may lose only commits confirmed while the standby was held back."""
+        stored, confirmed, tried = recorded(self._db), self._writers.committed, self._writers.tried
+        lost = {
             event
-            for event in answered.keys() - there
-            if any(answered[event][1] >= since and answered[event][0] <= until for since, until in self._went_back)
+            for event in confirmed.keys() - stored
+            if any(confirmed[event][1] >= since and confirmed[event][0] <= until for since, until in self._loss_windows)
         }
-        committed = (answered.keys() - gone) | (there & tried)
+        committed = (confirmed.keys() - lost) | (stored & tried)
         run = history_of(
-            self._db, committed, self._witness.published, doubtful=tried - committed if self._went_back else set()
+            self._db, committed, self._recorder.published, doubtful=tried - committed if self._loss_windows else set()
         )
         self.violations += (f"{name}: {what}" for name, what in history.violations(run).items())
-        self.facts["events"] = len(there)
-        self.facts["entries that were published again"] = self._witness.again
+        self.facts["events"] = len(stored)
+        self.facts["republished entries"] = self._recorder.duplicates
         self.facts["writers' connections lost"] = self._writers.connections_lost
-        self.facts["events that PostgreSQL has lost"] = len(gone)
+        self.facts["events that PostgreSQL has lost"] = len(lost)
         self.facts["effects of events that PostgreSQL has lost"] = len({*run.applied} - committed)

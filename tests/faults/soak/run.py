@@ -1,4 +1,4 @@
-"""The soak: writers, relays and consumers under every fault, at random, and then every invariant."""
+"""Run writers, relays and consumers under random faults, then check the invariants."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ import redis
 from outbox.embedded import redis_servers
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants
+from tests.faults.soak.recorder import StreamRecorder
 from tests.faults.soak.servers import Clustered, Fault, Sentinels, Servers, Single
-from tests.faults.soak.witness import Witness
 from tests.faults.soak.writers import KEYS, Writers
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 WRITERS = 6
-#: How often rare faults come at most.
-RARELY = 2
+#: Maximum occurrences of each rare fault.
+MAX_RARE_FAULTS = 2
 #: Tally keys: a fault, and the number of commits that it destroyed.
 BEFORE_BARRIER, LOST_COMMITS = "PostgreSQL killed before a barrier", "commits lost before a barrier"
 _BARRIER_ATTEMPTS = 10
@@ -35,33 +35,39 @@ _BARRIER_ATTEMPTS = 10
 KINDS: dict[str, type[Servers]] = {"single": Single, "sentinel": Sentinels, "cluster": Clustered}
 
 
-class BrokenOff(Exception):
-    """A fault could not be done: nothing is known about what would have followed."""
+class FaultInjectionError(Exception):
+    """A fault could not be injected, so the run is inconclusive."""
 
 
 class Soak:
-    """The servers, the processes, and what was done to them.
+    """The servers and processes of one soak test.
 
     Args:
-        seed: of the faults' order; what they meet is left to chance.
-        kind: of `KINDS`.
-        server: a name of `redis_servers()`.
-        postgres: a name of `postgres_servers()`, or a folder of binaries; default: the newest.
-        pooled: everything goes to PostgreSQL through PgBouncer, in transaction mode.
-        log: where relays and consumers write to.
+        seed: Determines the order of faults, but not their timing.
+        kind: A key of `KINDS`.
+        server: A key of `redis_servers()`.
+        postgres: A key of `postgres_servers()`, or a directory of binaries. Default: the newest.
+        pooled: Connect through PgBouncer in transaction mode.
+        log: File for relay and consumer output.
 
     Attributes:
-        tally: how often each fault came, and what it did.
-        ended: when set, there are no more faults.
+        tally: Counts of faults and their consequences.
+        ended: Set this to stop injecting faults.
     """
 
     def __init__(
-        self, seed: int = 1, kind: str = "single", *, server: str = "valkey9", postgres: str = "", pooled: bool = False,
+        self,
+        seed: int = 1,
+        kind: str = "single",
+        *,
+        server: str = "valkey9",
+        postgres: str = "",
+        pooled: bool = False,
         log: Path | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.tally: Counter[str] = Counter()
         self.ended = threading.Event()
-        self.patience_seconds = 60.0
+        self.stall_seconds = 60.0
         self._random, self._log = random.Random(seed), log
         self._lost_commits = 0
         self._died: list[str] = []
@@ -70,10 +76,10 @@ class Soak:
             stack.callback(self.database.close)
             self.servers = KINDS[kind](redis_servers()[server], self._random)
             stack.callback(self.servers.close)
-            self.witness = Witness(self.servers)
-            stack.callback(self.witness.close)
-            # Its own client is of no use here.
-            self.bench = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
+            self.recorder = StreamRecorder(self.servers)
+            stack.callback(self.recorder.close)
+            # The harness's Redis client is unused, so pass a placeholder.
+            self.harness = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
             self.relays = [self._relay() for _ in range(2)]
             self.consumers = [self._consumer() for _ in range(2)]
             self._stack = stack.pop_all()
@@ -87,13 +93,22 @@ class Soak:
     # --- processes ---
 
     def _start(self, *command: str, **environment: str) -> subprocess.Popen[bytes]:
-        return self.bench.start(
-            *command, log=self._log, OUTBOX_LANES=f"{TOPIC}={self.servers.lanes}",
-            OUTBOX_BATCH_ROWS="50", OUTBOX_TRIM_SECONDS="1", OUTBOX_STREAM_KEEP_SECONDS="1",
-            OUTBOX_REDIS_TIMEOUT_SECONDS="2", CONSUMER_REDIS_TIMEOUT_SECONDS="2",
-            CONSUMER_CLAIM_SECONDS="1", CONSUMER_BATCH_SIZE="100", CONSUMER_BLOCK_SECONDS="0.2", CONSUMER_CHECK_SECONDS="0.2",
-            CONSUMER_BACKOFF_MAX_SECONDS="0.5", **environment,
-        )  # fmt: skip
+        return self.harness.start(
+            *command,
+            log=self._log,
+            OUTBOX_LANES=f"{TOPIC}={self.servers.lanes}",
+            OUTBOX_BATCH_ROWS="50",
+            OUTBOX_TRIM_SECONDS="1",
+            OUTBOX_STREAM_KEEP_SECONDS="1",
+            OUTBOX_REDIS_TIMEOUT_SECONDS="2",
+            CONSUMER_REDIS_TIMEOUT_SECONDS="2",
+            CONSUMER_CLAIM_SECONDS="1",
+            CONSUMER_BATCH_SIZE="100",
+            CONSUMER_BLOCK_SECONDS="0.2",
+            CONSUMER_CHECK_SECONDS="0.2",
+            CONSUMER_BACKOFF_MAX_SECONDS="0.5",
+            **environment,
+        )
 
     def _relay(self) -> subprocess.Popen[bytes]:
         return self._start("outbox", "relay")
@@ -104,8 +119,8 @@ class Soak:
     # --- faults ---
 
     def faults(self) -> dict[str, Fault]:
-        """By name, in the plural; those of the processes, of PostgreSQL and of Redis."""
-        of_servers = self.servers.faults(self.witness)
+        """Return the process, PostgreSQL and Redis faults by their tally key."""
+        of_servers = self.servers.faults(self.recorder)
         return {
             "relays killed": lambda: self._killed(self.relays, self._relay),
             "consumers killed": lambda: self._killed(self.consumers, self._consumer),
@@ -115,20 +130,20 @@ class Soak:
             BEFORE_BARRIER: self._kill_before_barrier,
             **self.database.rare_faults(),
             **of_servers,
-            "entries deleted unread": lambda: self._unread(of_servers["strangers' deletions"]),
+            "entries deleted unread": lambda: self._unread(of_servers["external deletions"]),
             "streams deleted unread": lambda: self._unread(of_servers["streams deleted with their markers"]),
         }
 
     def _killed(self, processes: list[subprocess.Popen[bytes]], another: Callable[[], subprocess.Popen[bytes]]) -> None:
         process = processes.pop(0)
-        self._note_death(process)
+        self._check_alive(process)
         process.kill()
         process.wait()
         processes.append(another())
 
-    def _note_death(self, process: subprocess.Popen[bytes]) -> None:
+    def _check_alive(self, process: subprocess.Popen[bytes]) -> None:
         if process.poll() is not None:
-            self._died.append(f"{process.args!r} had ended by itself with {process.returncode}")
+            self._died.append(f"{process.args!r} exited unexpectedly with status {process.returncode}")
 
     def _paused(self, processes: list[subprocess.Popen[bytes]]) -> None:
         victim = self._random.choice(processes)
@@ -151,7 +166,7 @@ class Soak:
                 return
 
     def _unread(self, fault: Fault) -> None:
-        """Do it while no consumer reads."""
+        """Inject a fault while the consumers are suspended."""
         for process in self.consumers:
             process.send_signal(SIGSTOP)
         time.sleep(0.5)
@@ -161,36 +176,33 @@ class Soak:
 
     # --- the run ---
 
-    def run(self, seconds: float, most_pause_seconds: float = 1) -> Counter[str]:
-        """Load and faults for so long, each of them once at least, then peace until everything has come to rest.
+    def run(self, seconds: float, max_pause_seconds: float = 1, writer_threads: int = WRITERS) -> Counter[str]:
+        """Inject faults under load for `seconds`, and each at least once. Check the invariants and return the tally.
 
         Args:
-            most_pause_seconds: between two faults.
-
-        Returns:
-            The tally: how often each came, how many events were recorded, and what became of them.
+            max_pause_seconds: Longest pause between two faults.
 
         Raises:
-            AssertionError: invariants do not hold; names all of them.
-            BrokenOff: on a machine that is too slow, perhaps.
+            AssertionError: Lists all violated invariants.
+            FaultInjectionError: A fault could not be injected, for example on an overloaded machine.
         """
-        # A new consumer begins with what the streams hold: what others have acknowledged may be trimmed before it is there.
-        eventually(self._groups_are_there, 60, "the groups of every stream", ignoring=(redis.RedisError,))
-        writers = Writers(self.database.url, WRITERS)
+        # Entries that the other groups have acknowledged may be trimmed before a new group exists.
+        eventually(self._groups_exist, 60, "the groups of every stream", ignoring=(redis.RedisError,))
+        writers = Writers(self.database.url, writer_threads)
         try:
-            # What a group needs is known of it as soon as a relay has seen it once.
+            # A relay retains events only for groups that it has seen.
             eventually(self._groups_are_known, 60, "relays know the groups of every stream")
-            self._do_harm(writers, seconds, most_pause_seconds)
+            self._inject_faults(writers, seconds, max_pause_seconds)
         finally:
             writers.stop()
         self.check(writers)
         return self.tally
 
     def _all_have_servers(self) -> bool:
-        """Also while sentinels or a cluster still look for another primary: then there is nobody to do a fault to."""
+        """Return whether every stream has a primary. Faults have no target during a failover."""
         return all(map(self.servers.node, self.servers.streams))
 
-    def _groups_are_there(self) -> bool:
+    def _groups_exist(self) -> bool:
         for stream in self.servers.streams:
             with self.servers.client(stream) as client:
                 if len(client.xinfo_groups(stream)) < 2:
@@ -201,7 +213,7 @@ class Soak:
         with self.database.connect() as db:
             return db.execute("SELECT count(*) FROM public.outbox_group").fetchone() == (2 * len(self.servers.streams),)
 
-    def _do_harm(self, writers: Writers, seconds: float, most_pause_seconds: float) -> None:
+    def _inject_faults(self, writers: Writers, seconds: float, max_pause_seconds: float) -> None:
         faults, rare = self.faults(), self.database.rare_faults()
         begin, names = time.monotonic(), list(faults)
         while time.monotonic() < begin + seconds:
@@ -210,7 +222,7 @@ class Soak:
                 enough = time.monotonic() >= begin + seconds and all(self.tally[name] for name in names)
                 if enough or self.ended.is_set():
                     return
-                if name in rare and self.tally[name] >= RARELY:
+                if name in rare and self.tally[name] >= MAX_RARE_FAULTS:
                     continue
                 try:
                     eventually(
@@ -218,26 +230,26 @@ class Soak:
                     )
                     faults[name]()
                 except Exception as error:
-                    raise BrokenOff(f"{name}: {error!r}") from error
+                    raise FaultInjectionError(f"{name}: {error!r}") from error
                 self.tally[name] += 1
-                self._say(
+                self._print_progress(
                     f"{time.monotonic() - begin:4.0f} of {seconds:.0f} s, {sum(self.tally.values())} faults, "
-                    f"{len(writers.committed)} events, {self.witness.again} entries published again; now: {name}"
+                    f"{len(writers.committed)} events, {self.recorder.duplicates} republished entries; now: {name}"
                 )
-                time.sleep(self._random.uniform(0.1, 1) * most_pause_seconds)
+                time.sleep(self._random.uniform(0.1, 1) * max_pause_seconds)
 
-    def _say(self, line: str) -> None:
+    def _print_progress(self, line: str) -> None:
         if sys.stderr.isatty():
             print(f"\r\033[K{line}", end="", file=sys.stderr, flush=True)
         elif sum(self.tally.values()) % 20 == 1:
             print(line, file=sys.stderr, flush=True)
 
     def check(self, writers: Writers) -> None:
-        """Wait until nothing is left to do, and see that every invariant holds."""
-        found = Invariants(self.database, self.servers, self.witness, writers, self.patience_seconds)
+        """Wait for the system to settle, then assert every invariant."""
+        found = Invariants(self.database, self.servers, self.recorder, writers, self.stall_seconds)
         self.tally.update(found.facts)
         self.tally[LOST_COMMITS] = self._lost_commits
         for process in (*self.relays, *self.consumers):
-            self._note_death(process)
+            self._check_alive(process)
         violations = found.violations + self._died
         assert not violations, "\n".join(violations)

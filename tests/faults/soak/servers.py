@@ -1,4 +1,4 @@
-"""The Redis side of the soak: a server and its replica, some that sentinels watch, or a cluster, and what happens to them."""
+"""Redis topologies for the soak test (primary and replica, Sentinel, Cluster) and their faults."""
 
 from __future__ import annotations
 
@@ -23,39 +23,39 @@ from tests.support.sentinels import Watched
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from tests.faults.soak.witness import Witness
+    from tests.faults.soak.recorder import StreamRecorder
 
 Fault = Callable[[], None]
 
-#: Of a command of ours; far more than any takes, since a setting that is not set back would be a fault that never ends.
+#: Command timeout. Generous, because a failure to restore a setting would make a fault permanent.
 _SECONDS = 20.0
 
 
 class Servers(ABC):
-    """Where the streams are.
+    """The Redis servers that hold the streams.
 
     Attributes:
-        url: for relays and consumers.
-        streams: the streams' keys.
+        url: Connection URL for relays and consumers.
+        streams: The stream keys.
     """
 
     url: str
     lanes = 1
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         self.streams = [f"{{{stream}}}" for stream in streams_of(TOPIC, self.lanes)]
-        self._chance, self._stack = chance, ExitStack()
+        self._rng, self._stack = rng, ExitStack()
 
     def close(self) -> None:
         self._stack.close()
 
     @abstractmethod
     def node(self, stream: str) -> ValkeyServer:
-        """The server that has a stream to write to. Raises LookupError or ValueError while there is none."""
+        """Return the stream's primary. Raises LookupError or ValueError while there is none."""
 
     @abstractmethod
     def own_faults(self) -> dict[str, Fault]:
-        """What happens to these servers only."""
+        """Return the faults specific to this topology."""
 
     def client(self, stream: str, timeout_seconds: float = _SECONDS) -> redis.Redis:
         return self._connect(self.node(stream), timeout_seconds)
@@ -63,36 +63,36 @@ class Servers(ABC):
     def _connect(self, server: ValkeyServer, timeout_seconds: float = _SECONDS) -> redis.Redis:
         return redis.Redis.from_url(server.url, protocol=2, socket_timeout=timeout_seconds)
 
-    def faults(self, witness: Witness) -> dict[str, Fault]:
-        """What is done by commands, to any of the streams, and `own_faults`."""
+    def faults(self, recorder: StreamRecorder) -> dict[str, Fault]:
+        """Return the faults common to all topologies, and `own_faults`."""
 
         def on_stream(*commands: tuple[Any, ...]) -> Fault:
             def fault() -> None:
-                stream = self._any()
+                stream = self._random_stream()
                 at = {"KEY": stream, "MARKER": f"{stream}:relay"}
-                witness.destroy(stream, *(tuple(at.get(word, word) for word in command) for command in commands))
+                recorder.destroy(stream, *(tuple(at.get(word, word) for word in command) for command in commands))
 
             return fault
 
         def wrong_type() -> None:
-            stream = self._any()
-            witness.destroy(stream, ("DEL", stream), ("SET", stream, "not a stream"))
+            stream = self._random_stream()
+            recorder.destroy(stream, ("DEL", stream), ("SET", stream, "not a stream"))
             time.sleep(1)
-            witness.destroy(stream, ("DEL", stream))
+            recorder.destroy(stream, ("DEL", stream))
 
         def delete_entries() -> None:
-            """Some of the newest, which are not read yet or pending, and some of the others."""
-            stream = self._any()
+            """Delete the newest entries, which are probably unread or pending, and some older ones."""
+            stream = self._random_stream()
             with self.client(stream) as client:
                 entries = client.xrevrange(stream, count=300)
             if names := [name for name, _ in entries[:30]] + [name for name, _ in entries[30::3]]:
-                witness.destroy(stream, ("XDEL", stream, *names))
+                recorder.destroy(stream, ("XDEL", stream, *names))
 
         def flush() -> None:
-            server = self._one()
+            server = self._random_primary()
             for stream in self.streams:
                 if self.node(stream) is server:
-                    witness.destroy(stream)  # that is: only takes down what there is
+                    recorder.destroy(stream)  # without commands, this only records the entries
             self._command(server, "FLUSHALL")
 
         return {
@@ -100,46 +100,46 @@ class Servers(ABC):
             "streams deleted": on_stream(("DEL", "KEY")),
             "markers deleted": on_stream(("DEL", "MARKER")),
             "streams deleted with their markers": on_stream(("DEL", "KEY", "MARKER")),
-            "strangers' trims": on_stream(("XTRIM", "KEY", "MAXLEN", "5")),
-            "strangers' deletions": delete_entries,
+            "external trims": on_stream(("XTRIM", "KEY", "MAXLEN", "5")),
+            "external deletions": delete_entries,
             "streams of a wrong type": wrong_type,
             "groups destroyed": lambda: on_stream(
-                ("XGROUP", "DESTROY", "KEY", self._chance.choice(("ledger", witness.group)))
+                ("XGROUP", "DESTROY", "KEY", self._rng.choice(("ledger", recorder.group)))
             )(),
-            "scripts flushed": lambda: self._command(self._one(), "SCRIPT", "FLUSH"),
-            "Redis full": lambda: self._for_a_while({"maxmemory": "1mb"}, {"maxmemory": "0"}),
-            "evictions": lambda: self._for_a_while(
+            "scripts flushed": lambda: self._command(self._random_primary(), "SCRIPT", "FLUSH"),
+            "Redis full": lambda: self._configure_temporarily({"maxmemory": "1mb"}, {"maxmemory": "0"}),
+            "evictions": lambda: self._configure_temporarily(
                 {"maxmemory-policy": "allkeys-lru", "maxmemory": "1mb"},
                 {"maxmemory": "0", "maxmemory-policy": "noeviction"},
             ),
-            "Redis without enough replicas": lambda: self._for_a_while(
+            "Redis without enough replicas": lambda: self._configure_temporarily(
                 {"min-replicas-to-write": "5"}, {"min-replicas-to-write": "0"}
             ),
             "Redis unable to save": self._misconf,
         } | self.own_faults()
 
-    def _any(self) -> str:
-        return self._chance.choice(self.streams)
+    def _random_stream(self) -> str:
+        return self._rng.choice(self.streams)
 
-    def _one(self) -> ValkeyServer:
-        """A server that has streams."""
-        return self.node(self._any())
+    def _random_primary(self) -> ValkeyServer:
+        """Return the primary of a random stream."""
+        return self.node(self._random_stream())
 
     def _command(self, server: ValkeyServer, *command: Any) -> Any:
         with self._connect(server) as client:
             return client.execute_command(*command)
 
-    def _for_a_while(self, settings: dict[str, str], usual: dict[str, str]) -> None:
-        server = self._one()
+    def _configure_temporarily(self, settings: dict[str, str], defaults: dict[str, str]) -> None:
+        server = self._random_primary()
         for pair in settings.items():
             self._command(server, "CONFIG", "SET", *pair)
         time.sleep(1)
-        for pair in usual.items():
+        for pair in defaults.items():
             self._command(server, "CONFIG", "SET", *pair)
 
     def _misconf(self) -> None:
-        """MISCONF: a snapshot cannot be put where there is a folder, whoever we are."""
-        server = self._one()
+        """Cause MISCONF by saving the snapshot over a directory, which fails even for root."""
+        server = self._random_primary()
         (server.data_dir / "data" / "folder").mkdir(exist_ok=True)
         with self._connect(server) as client:
 
@@ -147,7 +147,7 @@ class Servers(ABC):
                 client.config_set("dbfilename", name)
 
                 def saved() -> bool:
-                    with suppress(redis.ResponseError):  # the replica's snapshot, or one before, is under way
+                    with suppress(redis.ResponseError):  # another snapshot is in progress
                         client.bgsave()
                     return client.info("persistence")["rdb_last_bgsave_status"] == status
 
@@ -163,12 +163,14 @@ class Servers(ABC):
 class Single(Servers):
     """One server with a replica, behind a proxy."""
 
-    def __init__(self, program: Path, chance: random.Random) -> None:
-        super().__init__(chance)
+    def __init__(self, program: Path, rng: random.Random) -> None:
+        super().__init__(rng)
         settings = {
-            "appendonly": "yes", "appendfsync": "everysec", "repl-diskless-sync-delay": "0",
+            "appendonly": "yes",
+            "appendfsync": "everysec",
+            "repl-diskless-sync-delay": "0",
             "enable-protected-configs": "yes",
-        }  # fmt: skip
+        }
         self.primary, self.replica = (
             self._stack.enter_context(ValkeyServer(program=program, settings=settings)) for _ in range(2)
         )
@@ -181,35 +183,35 @@ class Single(Servers):
 
     def own_faults(self) -> dict[str, Fault]:
         return {
-            **connection_faults("Redis", self._proxy, self._chance, deaf_seconds=(0.5, 3)),
+            **connection_faults("Redis", self._proxy, self._rng, blackhole_seconds=(0.5, 3)),
             "Redis half-open": self._half_open,
             "Redis killed": self._kill,
             "Redis killed and empty": lambda: self._kill(shutil.rmtree),
             "Redis restored from an older copy": self._restore,
             "Redis loading": self._load,
             "Redis read-only": self._read_only,
-            "Redis' replica asked": self._lead_to_replica,
-            "failovers to a replica behind": self._fail_over,
+            "clients routed to the replica": self._route_to_replica,
+            "failovers to a lagging replica": self._fail_over,
         }
 
     def _half_open(self) -> None:
-        """Nothing comes on the connections that there are, for ever; new ones work."""
+        """Silence the existing connections permanently. New connections work."""
         self._proxy.forget()
-        time.sleep(self._chance.choice((0.5, 3)))
+        time.sleep(self._rng.choice((0.5, 3)))
 
     def _kill(self, meanwhile: Callable[[Path], None] = lambda _: None) -> None:
         self.primary.kill()
         meanwhile(self._append_only_files)
-        time.sleep(self._chance.uniform(0, 1))
+        time.sleep(self._rng.uniform(0, 1))
         self.primary.start()
         self._replicate()
 
     def _restore(self) -> None:
         copy = self.primary.data_dir / "copy"
-        self.primary.pause()  # so that no rewriting is under way
+        self.primary.pause()  # keeps the files stable during the copy
         shutil.copytree(self._append_only_files, copy)
         self.primary.resume()
-        time.sleep(self._chance.uniform(0.5, 3))
+        time.sleep(self._rng.uniform(0.5, 3))
 
         def put_back(current: Path) -> None:
             shutil.rmtree(current)
@@ -222,9 +224,9 @@ class Single(Servers):
         return self.primary.data_dir / "data" / "appendonlydir"
 
     def _load(self) -> None:
-        """It comes back with much to load, each key of which is made to take a while: LOADING."""
+        """Cause LOADING by restarting with many keys and a load delay per key."""
         with self._connect(self.primary) as client:
-            keys = [f"ballast:{number}" for number in range(4_000)]
+            keys = [f"filler:{number}" for number in range(4_000)]
             pipeline = client.pipeline(transaction=False)
             for key in keys:
                 pipeline.set(key, bytes(100))
@@ -242,21 +244,21 @@ class Single(Servers):
         self._command(self.primary, "REPLICAOF", "NO", "ONE")
         self._replicate()
 
-    def _lead_to_replica(self) -> None:
-        """READONLY by an address that leads to the wrong server, whose settings nobody has touched."""
+    def _route_to_replica(self) -> None:
+        """Cause READONLY by routing clients to the replica."""
         self._proxy.redirect(port_of(self.replica.url))
         time.sleep(1)
         self._proxy.redirect(port_of(self.primary.url))
 
     def _replicate(self) -> None:
         command = ("REPLICAOF", "127.0.0.1", port_of(self.primary.url))
-        errors = (redis.BusyLoadingError,)  # what it got from its primary
-        eventually(lambda: self._command(self.replica, *command), 60, "the replica hears", ignoring=errors)
+        errors = (redis.BusyLoadingError,)  # still loading the primary's snapshot
+        eventually(lambda: self._command(self.replica, *command), 60, "the replica accepts REPLICAOF", ignoring=errors)
 
     def _fail_over(self) -> None:
-        """The replica stops hearing the primary, becomes one, and the old one becomes its replica."""
+        """Promote a lagging replica and demote the primary."""
         self.replica.pause()
-        time.sleep(self._chance.uniform(0.2, 1))
+        time.sleep(self._rng.uniform(0.2, 1))
         self.primary.pause()
         self.replica.resume()
         self._command(self.replica, "REPLICAOF", "NO", "ONE")
@@ -267,10 +269,10 @@ class Single(Servers):
 
 
 class Sentinels(Servers):
-    """Two servers of which sentinels name the primary; nothing is in between."""
+    """A primary and a replica monitored by Sentinel, without a proxy."""
 
-    def __init__(self, program: Path, chance: random.Random) -> None:
-        super().__init__(chance)
+    def __init__(self, program: Path, rng: random.Random) -> None:
+        super().__init__(rng)
         self._watched = self._stack.enter_context(Watched(program, {"enable-protected-configs": "yes"}))
         self.url = self._watched.url
 
@@ -279,35 +281,35 @@ class Sentinels(Servers):
 
     def own_faults(self) -> dict[str, Fault]:
         return {
-            "Redis killed, the replica takes over": lambda: self._lost(ValkeyServer.kill, ValkeyServer.start),
-            "Redis hangs, the replica takes over": lambda: self._lost(ValkeyServer.pause, ValkeyServer.resume),
+            "Redis killed, the replica takes over": lambda: self._lose_primary(ValkeyServer.kill, ValkeyServer.start),
+            "Redis hangs, the replica takes over": lambda: self._lose_primary(ValkeyServer.pause, ValkeyServer.resume),
             "Redis killed and empty": self._empty,
             "sentinels paused": self._pause_sentinel,
         }
 
-    def _lost(self, away: Callable[[ValkeyServer], object], back: Callable[[ValkeyServer], object]) -> None:
+    def _lose_primary(self, stop: Callable[[ValkeyServer], object], restart: Callable[[ValkeyServer], object]) -> None:
         old = self._watched.primary()
-        away(old)
+        stop(old)
         try:
             eventually(lambda: self._watched.primary() is not old, 60, "the replica takes over", ignoring=(ValueError,))
         finally:
-            back(old)
-        self._rests()
+            restart(old)
+        self._wait_until_healthy()
 
     def _empty(self) -> None:
-        """Back before anybody has noticed, with nothing."""
+        """Restart the primary without data, before the sentinels detect the outage."""
         self._watched.primary().kill()
         self._watched.primary().start()
-        self._rests()
+        self._wait_until_healthy()
 
     def _pause_sentinel(self) -> None:
-        sentinel = self._chance.choice(self._watched.sentinels)
+        sentinel = self._rng.choice(self._watched.sentinels)
         sentinel.pause()
-        time.sleep(self._chance.uniform(0.2, 3))
+        time.sleep(self._rng.uniform(0.2, 3))
         sentinel.resume()
 
-    def _rests(self) -> None:
-        """Wait until the other server replicates the one that the sentinels name, so that it may be lost in turn."""
+    def _wait_until_healthy(self) -> None:
+        """Wait until replication is restored, so that another failover is possible."""
 
         def replicates() -> bool:
             primary = self._watched.primary()
@@ -315,16 +317,16 @@ class Sentinels(Servers):
             role = self._command(other, "ROLE")
             return role[0] == b"slave" and role[2] == primary.port and role[3] == b"connected"
 
-        eventually(replicates, 60, "the other one replicates", ignoring=(ValueError, redis.RedisError))
+        eventually(replicates, 60, "the replica is connected", ignoring=(ValueError, redis.RedisError))
 
 
 class Clustered(Servers):
-    """Three primaries with a replica each, and streams of more than one on them."""
+    """Three primaries with one replica each. The streams span several primaries."""
 
     lanes = 6
 
-    def __init__(self, program: Path, chance: random.Random) -> None:
-        super().__init__(chance)
+    def __init__(self, program: Path, rng: random.Random) -> None:
+        super().__init__(rng)
         self.cluster = self._stack.enter_context(Cluster(program=program, settings={"enable-protected-configs": "yes"}))
         self.url = self.cluster.url
 
@@ -334,80 +336,82 @@ class Clustered(Servers):
     def own_faults(self) -> dict[str, Fault]:
         return {
             "slots moved": self._move,
-            "primaries killed, replicas take over": lambda: self._lost(ValkeyServer.kill, ValkeyServer.start),
-            "primaries hang, replicas take over": lambda: self._lost(ValkeyServer.pause, ValkeyServer.resume),
+            "primaries killed, replicas take over": lambda: self._lose_primary(ValkeyServer.kill, ValkeyServer.start),
+            "primaries hang, replicas take over": lambda: self._lose_primary(ValkeyServer.pause, ValkeyServer.resume),
             "primaries killed and empty": self._empty,
             "failovers by command": self._fail_over,
         }
 
     def _move(self) -> None:
-        """A stream's slot goes to another primary, with a while between any two steps."""
-        stream = self._any()
+        """Migrate a stream's slot to another primary, pausing between steps."""
+        stream = self._random_stream()
         source = self.cluster.owner(stream)
-        target = self._chance.choice([number for number in self.cluster.primaries() if number != source])
+        target = self._rng.choice([number for number in self.cluster.primaries() if number != source])
         for _ in self.cluster.move(key_slot(stream.encode()), source, target):
-            time.sleep(self._chance.uniform(0, 0.3))
+            time.sleep(self._rng.uniform(0, 0.3))
 
-    def _lost(self, away: Callable[[ValkeyServer], object], back: Callable[[ValkeyServer], object]) -> None:
+    def _lose_primary(self, stop: Callable[[ValkeyServer], object], restart: Callable[[ValkeyServer], object]) -> None:
         with self._another_owner() as number:
-            away(self.cluster.nodes[number])
-        back(self.cluster.nodes[number])
-        self._rests()
+            stop(self.cluster.nodes[number])
+        restart(self.cluster.nodes[number])
+        self._wait_until_healthy()
 
     def _empty(self) -> None:
-        server = self._one()
+        server = self._random_primary()
         server.kill()
         server.start()
-        self._rests()
+        self._wait_until_healthy()
 
     def _fail_over(self) -> None:
         with self._another_owner() as number:
             self.cluster.clients[self.cluster.replica_of(number)].execute_command("CLUSTER", "FAILOVER")
-        self._rests()
+        self._wait_until_healthy()
 
     @contextmanager
     def _another_owner(self) -> Iterator[int]:
-        """A primary that has a stream; waits at the end until another one has it."""
-        stream = self._any()
+        """Yield the primary of a random stream, then wait until another node owns the stream."""
+        stream = self._random_stream()
         number = self.cluster.owner(stream)
         yield number
         errors = (LookupError, redis.RedisError)
         eventually(lambda: self.cluster.owner(stream) != number, 60, "the replica takes over", ignoring=errors)
 
-    def _rests(self) -> None:
-        eventually(self.cluster.well, 60, "the cluster is well", ignoring=(redis.RedisError,))
+    def _wait_until_healthy(self) -> None:
+        eventually(self.cluster.well, 60, "the cluster is healthy", ignoring=(redis.RedisError,))
 
 
 def connection_faults(
-    what: str, proxy: Proxy, chance: random.Random, deaf_seconds: tuple[float, ...]
+    what: str, proxy: Proxy, rng: random.Random, blackhole_seconds: tuple[float, ...]
 ) -> dict[str, Fault]:
-    """What a network does to the connections through a proxy.
+    """Return network faults for the connections through a proxy.
 
     Args:
-        deaf_seconds: how long nothing may come through, each as likely.
+        blackhole_seconds: Durations for which all traffic is dropped; one is chosen at random.
     """
 
-    def for_a_while(seconds: float, **state: Any) -> None:
-        usual = {name: getattr(proxy, name) for name in state}
+    def set_temporarily(seconds: float, **state: Any) -> None:
+        defaults = {name: getattr(proxy, name) for name in state}
         for name, value in state.items():
             setattr(proxy, name, value)
         time.sleep(seconds)
-        for name, value in usual.items():
+        for name, value in defaults.items():
             setattr(proxy, name, value)
 
     def dropped() -> None:
-        for_a_while(0.5, drop_replies=True)
+        set_temporarily(0.5, drop_replies=True)
         proxy.cut()
 
-    def deaf() -> None:
-        for_a_while(chance.choice(deaf_seconds), deaf=True)
+    def blackhole() -> None:
+        set_temporarily(rng.choice(blackhole_seconds), deaf=True)
         proxy.cut()
 
     def slow() -> None:
-        delay = chance.uniform(0.05, 0.5)
-        for_a_while(2, delay_seconds=delay, delay_requests_seconds=delay)
+        delay = rng.uniform(0.05, 0.5)
+        set_temporarily(2, delay_seconds=delay, delay_requests_seconds=delay)
 
     return {
-        f"{what} connections cut": proxy.cut, f"{what} replies dropped": dropped, f"{what} deaf": deaf,
+        f"{what} connections cut": proxy.cut,
+        f"{what} replies dropped": dropped,
+        f"{what} unresponsive": blackhole,
         f"{what} slow": slow,
-    }  # fmt: skip
+    }

@@ -1,4 +1,4 @@
-"""The soak's producers: they change accounts and record what they did, whatever happens to their connections."""
+"""Producers for the soak test: update accounts and record events, reconnecting after failures."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ KEYS = 20
 
 
 class Writers:
-    """Threads that write until they are told to stop.
+    """Threads that write until stopped.
 
     Attributes:
-        tried: events whose COMMIT was sent, and so may be committed.
-        committed: those whose COMMIT was answered, and from when to when that was (`time.monotonic`).
-        connections_lost: how often.
+        tried: Events whose COMMIT was sent.
+        committed: Events whose COMMIT was confirmed, with its start and end (`time.monotonic`).
+        connections_lost: Number of database errors.
     """
 
     def __init__(self, database_url: str, threads: int) -> None:
@@ -35,7 +35,7 @@ class Writers:
             thread.start()
 
     def stop(self) -> None:
-        """End them; raises what one of them failed with, other than by PostgreSQL's doing."""
+        """Stop the threads and raise their first error that was not a database error."""
         self._stop.set()
         for thread in self._threads:
             thread.join()
@@ -43,13 +43,13 @@ class Writers:
             raise self._failures[0]
 
     def _run(self, seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         while not self._stop.is_set():
             try:
-                # Never prepares statements, for a pooler's sake.
+                # Prepared statements are disabled for PgBouncer.
                 with psycopg.connect(self._url, connect_timeout=2, prepare_threshold=None) as connection:
                     while not self._stop.is_set():
-                        self._one(connection, chance)
+                        self._write(connection, rng)
             except psycopg.Error:
                 self.connections_lost += 1
                 self._stop.wait(0.1)
@@ -57,25 +57,25 @@ class Writers:
                 self._failures.append(error)
                 return
 
-    def _one(self, connection: psycopg.Connection[tuple[int]], chance: random.Random) -> None:
-        key, kind = f"k{chance.randrange(KEYS)}", chance.choice(("credited", "credited", LATEST))
-        amount = chance.randrange(1, 1000) if kind == "credited" else 0
+    def _write(self, connection: psycopg.Connection[tuple[int]], rng: random.Random) -> None:
+        key, kind = f"k{rng.randrange(KEYS)}", rng.choice(("credited", "credited", LATEST))
+        amount = rng.randrange(1, 1000) if kind == "credited" else 0
         row = connection.execute(
             "UPDATE public.accounts SET version = version + 1, balance = balance + %s WHERE key = %s RETURNING version",
             (amount, key),
         ).fetchone()
         assert row is not None
-        twice = kind == LATEST and chance.random() < 0.1  # a state that is told twice: the second changes nothing
+        twice = kind == LATEST and rng.random() < 0.1  # a repeated version must have no effect
         events = [
             Event(topic=TOPIC, type=kind, key=key, version=row[0], payload={"amount": amount}) for _ in range(1 + twice)
         ]
         record(connection, *events)
-        time.sleep(chance.random() * 0.1)  # its pace, so that consumers are not always behind
-        if chance.random() < 0.1:
+        time.sleep(rng.random() * 0.1)  # limits the rate so that consumers can keep up
+        if rng.random() < 0.1:
             connection.rollback()
             return
-        noted = [history.Event(str(event.id), kind, key, row[0]) for event in events]
-        self.tried.update(noted)
+        observed = [history.Event(str(event.id), kind, key, row[0]) for event in events]
+        self.tried.update(observed)
         begin = time.monotonic()
         connection.commit()
-        self.committed |= dict.fromkeys(noted, (begin, time.monotonic()))
+        self.committed |= dict.fromkeys(observed, (begin, time.monotonic()))

@@ -1,4 +1,4 @@
-"""Every crash point: what happens to an event, ended at each of its exchanges with PostgreSQL and Redis, one after the other.
+"""Interrupt each scenario at each of its exchanges with PostgreSQL and Redis, and check recovery.
 
 ``python -m tests.proof.crash_points --help``
 """

@@ -1,4 +1,4 @@
-"""One crash point after the other: what is tried, and what came of it."""
+"""Enumerate and test crash points."""
 
 from __future__ import annotations
 
@@ -7,38 +7,34 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from tests.proof.crash_points.scenarios import SCENARIOS, Scenario, Work
-from tests.proof.crash_points.wire import Ended, Fate
+from tests.proof.crash_points.wire import Fault, ProcessResult
 from tests.proof.crash_points.world import World
 
 _VALUES = re.compile(r"\w*\d[\w-]*")
-#: So often everything is restarted after a crash, with an hour in between, until it is quiet.
+#: Maximum restarts after a crash, one simulated hour apart.
 _RESTARTS = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """An exchange of a scenario, and what happens there.
+    """A fault at one exchange of a scenario.
 
     Attributes:
-        again: exchange of the restart at which everything is killed once more; 0: it is not.
+        again: The exchange of the restart at which to kill the process again; 0 for none.
     """
 
     scenario: str
     number: int
-    fate: Fate
+    fate: Fault
     again: int = 0
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Of text as ``publish:17:lost`` or ``publish:17:killed:8``.
-
-        Raises:
-            ValueError: it is none.
-        """
+        """Parse ``publish:17:lost`` or ``publish:17:killed:8``. Raises ValueError for other text."""
         scenario, number, fate, *again = text.split(":")
         if scenario not in SCENARIOS:
-            raise ValueError(f"there is no scenario {scenario!r}")
-        return cls(scenario, int(number), Fate(fate), *map(int, again))
+            raise ValueError(f"unknown scenario {scenario!r}")
+        return cls(scenario, int(number), Fault(fate), *map(int, again))
 
     def __str__(self) -> str:
         return f"{self.scenario}:{self.number}:{self.fate}" + (f":{self.again}" if self.again else "")
@@ -46,13 +42,12 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What came of a point.
+    """The result of testing a point.
 
     Attributes:
-        at: what was asked for at the exchange; empty: the process was through before it (or the restart, before the second crash), since
-            what waits for something now and then looks once more than at other times.
-        violations: what is not as it must be.
-        log: what the processes said.
+        at: The interrupted request. Empty if the point was not reached, since the number of polls varies between runs.
+        violations: The violated invariants.
+        log: The processes' output.
     """
 
     point: Point
@@ -66,116 +61,113 @@ class Verdict:
         return "lost the commit" in self.log
 
 
-def count(world: World, name: str) -> Ended:
+def count(world: World, name: str) -> ProcessResult:
     """Run the scenario undisturbed.
 
     Raises:
-        AssertionError: it is not as it must be without any crash.
+        AssertionError: The scenario fails even without a fault.
     """
     scenario = SCENARIOS[name]
     _begin(world, scenario)
-    ended = world.run(scenario.act)
+    result = world.run(scenario.act)
     if not scenario.done(world):
-        raise AssertionError(f"{name}, undisturbed, does not do what it is to do: {ended.trouble}\n{ended.log}")
+        raise AssertionError(f"{name}, undisturbed, did not reach its expected state: {result.failure}\n{result.log}")
     violations, log = _settle(world, scenario)
-    if ended.trouble or violations:
-        raise AssertionError(f"{name}, undisturbed: {ended.trouble} {violations}\n{ended.log}{log}")
-    return ended
+    if result.failure or violations:
+        raise AssertionError(f"{name}, undisturbed: {result.failure} {violations}\n{result.log}{log}")
+    return result
 
 
 def attempt(world: World, point: Point) -> Verdict:
-    """Run the scenario, end it at the point, start everything again, and see."""
+    """Run the scenario with a fault at the point, restart the system and check the invariants."""
     scenario = SCENARIOS[point.scenario]
     _begin(world, scenario)
-    ended = world.run(scenario.act, point.number, point.fate)
-    if not ended.reached:
-        return Verdict(point, "", [f"undisturbed: {ended.trouble}"] if ended.trouble else [], ended.log)
-    at, log = ended.exchanges[-1 if point.fate.kills_process else point.number - 1], ended.log
+    result = world.run(scenario.act, point.number, point.fate)
+    if not result.reached:
+        return Verdict(point, "", [f"undisturbed: {result.failure}"] if result.failure else [], result.log)
+    at, log = result.exchanges[-1 if point.fate.kills_process else point.number - 1], result.log
     if point.again:
         world.pass_time()
         again = world.run(scenario.restart, point.again)
         at, log = f"{at}, then {again.exchanges[-1]}" if again.reached else "", log + again.log
     violations, more = _settle(world, scenario)
-    if ended.trouble and not scenario.by_hand:
-        violations.insert(0, f"the process did not go on: {ended.trouble}")
+    if result.failure and not scenario.manual:
+        violations.insert(0, f"the process did not recover: {result.failure}")
     return Verdict(point, at, violations, log + more)
 
 
-def singles(name: str, ended: Ended, known: set[str], quick: bool) -> list[Point]:
-    """The points of a scenario that ended so undisturbed: each that leaves a state of its own, or has the process cope.
+def singles(name: str, result: ProcessResult, known: set[str], quick: bool) -> list[Point]:
+    """Return the points of a fault-free run that leave a distinct state or require the process to recover.
 
-    To be killed before a request leaves what it leaves to be killed before the next one, if the request only looks or is part of a
-    transaction. A machine that vanishes leaves more than a process that is killed where a transaction is open.
+    A kill before a read, or within a transaction, is equivalent to a kill before the next request. A host failure
+    differs from a kill only while a transaction is open.
 
     Args:
-        known: where processes were cut off in other scenarios: what they asked for there, with the two exchanges before. They do
-            the same over and over, so that need not be tried in each; where this one is, is added.
-        quick: only kills of the process, and of PostgreSQL around the last barrier.
+        known: Sequences of three requests that other scenarios cover. This scenario's sequences are added.
+        quick: Only kill the process, or PostgreSQL around the last barrier.
     """
     if SCENARIOS[name].kills_postgres:
         # From the first read to the exchange after the last acknowledgement.
-        first = next(number for number, at in enumerate(ended.exchanges, 1) if "XREADGROUP" in at)
-        last = max(number for number, at in enumerate(ended.exchanges, 1) if "XACK" in at) + 1
-        return [Point(name, number, Fate.CRASH) for number in range(last - 3 if quick else first, last + 1)]
-    said = ["", "", *(_VALUES.sub("", each) for each in ended.exchanges)]
-    places = {number: " / ".join(said[number - 1 : number + 2]) for number in range(1, len(ended.exchanges) + 1)}
+        first = next(number for number, at in enumerate(result.exchanges, 1) if "XREADGROUP" in at)
+        last = max(number for number, at in enumerate(result.exchanges, 1) if "XACK" in at) + 1
+        return [Point(name, number, Fault.CRASH) for number in range(last - 3 if quick else first, last + 1)]
+    output = ["", "", *(_VALUES.sub("", each) for each in result.exchanges)]
+    places = {number: " / ".join(output[number - 1 : number + 2]) for number in range(1, len(result.exchanges) + 1)}
     new = [number for number, place in places.items() if place not in known]
     known.update(places.values())
-    own = [
-        number for number in ended.lasting if new and number >= new[0]
-    ]  # what it leaves from there on is its own, too
-    fates = {Fate.KILLED: own}
+    # After the first new sequence, every state is specific to this scenario.
+    own = [number for number in result.persistent if new and number >= new[0]]
+    fates = {Fault.KILLED: own}
     if not quick:
-        fates[Fate.LATE] = own
-        if not SCENARIOS[
-            name
-        ].by_hand:  # who gives a command again does not do so beside the one before, and it need not cope
-            fates |= {Fate.LOST: [number for number in ended.open if number in new], Fate.CUT: new}
+        fates[Fault.LATE] = own
+        # Manual commands need not reconnect, and are not repeated while the previous attempt is still connected.
+        if not SCENARIOS[name].manual:
+            fates |= {Fault.LOST: [number for number in result.open if number in new], Fault.CUT: new}
     return [Point(name, number, fate) for fate, numbers in fates.items() for number in numbers]
 
 
-def seconds(world: World, first: Point) -> list[Point]:
-    """The same with a second crash, at each exchange of the restart where that makes a difference."""
+def second_crashes(world: World, first: Point) -> list[Point]:
+    """Combine `first` with a second kill at each exchange of the restart that changes persistent state."""
     scenario = SCENARIOS[first.scenario]
     _begin(world, scenario)
     world.run(scenario.act, first.number, first.fate)
     world.pass_time()
-    return [replace(first, again=number) for number in world.run(scenario.restart).lasting]
+    return [replace(first, again=number) for number in world.run(scenario.restart).persistent]
 
 
 def _begin(world: World, scenario: Scenario) -> None:
-    world.bury()
+    world.close_orphans()
     world.set_pooled(False)
     if scenario.before is None:
         world.begin(scenario.since)
         return
     if not world.has(scenario.name):
         world.begin(scenario.since)
-        ended = world.run(scenario.before)
-        assert not ended.trouble, ended.log
+        result = world.run(scenario.before)
+        assert not result.failure, result.log
         world.save(scenario.name)
     world.begin(scenario.name)
     world.set_pooled(scenario.pooled)
 
 
 def _settle(world: World, scenario: Scenario) -> tuple[list[str], str]:
-    """Restart everything until it is quiet; returns what is not as it must be then, and what was said."""
-    said = []
+    """Restart the system until it is idle. Return the violations and the log."""
+    output = []
 
     def run(work: Work, when: str) -> list[str]:
-        ended = world.run(work)
-        said.append(ended.log)
-        return [f"{when}: {ended.trouble}"] if ended.trouble else []
+        result = world.run(work)
+        output.append(result.log)
+        return [f"{when}: {result.failure}"] if result.failure else []
 
     violations: list[str] = []
-    if world.haunted and not scenario.by_hand:
-        violations += run(scenario.restart, "restarted while the servers do not know that it is dead")
-    world.bury()
-    if scenario.by_hand:
+    if world.has_orphans and not scenario.manual:
+        violations += run(scenario.restart, "restarted with orphaned connections")
+    world.close_orphans()
+    if scenario.manual:
         violations += run(scenario.act, "the same command again")
     for _ in range(_RESTARTS):
         world.pass_time()
         violations += run(scenario.restart, "restarted")
         if violations or not world.unsettled():
             break
-    return violations or world.violations(scenario.whole), "".join(said)
+    return violations or world.violations(scenario.whole), "".join(output)

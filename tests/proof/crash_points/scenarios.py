@@ -1,4 +1,4 @@
-"""What is ended at each of its exchanges."""
+"""The scenarios that are interrupted at each exchange."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ from consumer.operations.dead_letters import choose, requeue
 from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
-from tests.proof.crash_points.world import QUEUE, TOPIC, World, clerk, credit, limit
+from tests.proof.crash_points.world import QUEUE, TOPIC, World, credit, job_consumer, limit
 
 Work = Callable[[World], object]
 
-#: Claims are renewed three times in their time: so long after a claim, one was.
+#: Long enough for one renewal, which happens three times per claim timeout.
 _RENEWED_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """Something that one process does.
+    """An operation performed by one process.
 
     Attributes:
-        name: one word.
-        what: the same in words.
-        act: what is ended.
-        done: whether it has done that, undisturbed.
-        before: what has happened before, undisturbed.
-        since: the state it begins with: ``ready``, in which relay and consumer have run; ``new``, nothing but tables; ``empty``.
-        restart: what is started after a crash.
-        by_hand: it is a command, which somebody gives again until it succeeds.
-        whole: every event is in the stream at the end, and once.
-        short: two crashes are tried, too.
+        name: The name on the command line.
+        description: A description for the help text.
+        act: The operation to interrupt.
+        done: Returns whether a fault-free run reached the expected state.
+        before: Setup, which runs without faults.
+        since: The initial snapshot; see `World.open`.
+        restart: Recovery after a crash.
+        manual: The operation is a command that an operator repeats until it succeeds.
+        whole: The stream must finally contain every event exactly once.
+        short: Also test pairs of crashes.
         kills_postgres: PostgreSQL is killed instead of the process.
         pooled: the process connects through PgBouncer.
     """
 
     name: str
-    what: str
+    description: str
     act: Work
     done: Work
     before: Work | None = None
     since: str = "ready"
     restart: Work = World.restart
-    by_hand: bool = False
+    manual: bool = False
     whole: bool = True
     short: bool = False
     kills_postgres: bool = False
@@ -60,7 +60,7 @@ class Scenario:
 
 
 def _record(world: World) -> None:
-    """Two transactions of one service; it does not know what has become of one whose COMMIT was not answered."""
+    """Run two producer transactions. The outcome of an unanswered COMMIT is unknown to the producer."""
     for versions in ((1, 2), (3,)):
         with suppress(psycopg.OperationalError):
             world.pay(*versions)
@@ -87,7 +87,7 @@ def _seal(world: World) -> None:
 
 
 def _handled_in_part(world: World) -> None:
-    """Some events are acknowledged, and the outbox knows it; others are only published."""
+    """Leave some events recorded as acknowledged, and others only published."""
     _published(world)
     world.consume()
     world.relay()
@@ -105,7 +105,7 @@ def _trim(world: World) -> None:
 
 
 def _old(world: World) -> None:
-    """All of a partition is handled, and a day old; the next one is begun."""
+    """Leave one partition processed and a day old, and start the next."""
     _published(world)
     world.consume()
     world.relay()
@@ -115,11 +115,12 @@ def _old(world: World) -> None:
 
 
 def _restored(world: World) -> None:
-    """PostgreSQL is as it was before the events were published; a payment was made since, of which only Redis knows."""
+    """Revert PostgreSQL to before publishing, so that one payment exists only in Redis."""
     _published(world)
     world.consume()
     world.db.execute("""
-        TRUNCATE public.outbox_batch, public.outbox_stream, public.outbox_group, public.processed_messages, public.effects, public.limits;
+        TRUNCATE public.outbox_batch, public.outbox_stream, public.outbox_group, public.processed_messages,
+                 public.effects, public.limits;
         DELETE FROM public.payments WHERE key = 'B';
         DELETE FROM public.outbox WHERE key = 'B'
     """)
@@ -145,15 +146,15 @@ def _dead(world: World) -> None:
 
 
 def _requeue(world: World) -> None:
-    with psycopg.connect(world.addresses["database_url"], autocommit=True) as connection:
-        connection.execute("INSERT INTO public.mended DEFAULT VALUES")
+    with psycopg.connect(world.urls["database_url"], autocommit=True) as connection:
+        connection.execute("INSERT INTO public.fixed DEFAULT VALUES")
         operations = Operations("ledger")
         for _ in requeue(connection, operations, choose(connection, operations, Selection())):
             pass
 
 
 def _leave(world: World, leaving: Consumer, on: Callable[[str], Callable[..., object]]) -> None:
-    """Asked to stop while it handles the first event, or job."""
+    """Stop the worker while it handles the first event or job."""
     worker = world.worker(leaving)
 
     def last(event: Envelope, session: Session) -> None:
@@ -171,8 +172,8 @@ def _stop(world: World) -> None:
 
 
 def _taken(world: World, group: str, stream: str) -> None:
-    """Somebody has claimed all that there is, and died; a while ago."""
-    transport = Router.from_url(world.addresses["redis_url"])
+    """Leave every delivery with an expired claim of a dead worker."""
+    transport = Router.from_url(world.urls["redis_url"])
     assert transport.read(group, "dead", [stream], 100, 0)
     world.pass_time()
 
@@ -184,20 +185,20 @@ def _left(world: World) -> None:
 
 def _jobs_left(world: World) -> None:
     _queued(world)
-    _taken(world, "clerk", QUEUE_PREFIX + QUEUE)
+    _taken(world, "job_consumer", QUEUE_PREFIX + QUEUE)
 
 
-def _ended_by_event(world: World) -> None:
-    """A process died in a handler; what it was at is written down where its successor finds it."""
+def _crashed_in_handler(world: World) -> None:
+    """Crash in a handler, leaving a crash record for the replacement worker."""
     _published(world)
-    deadly = Consumer("ledger", topics=[TOPIC])
-    deadly.on("limited", order=Order.LATEST)(limit)
-    deadly.on("paid")(lambda event, session: os._exit(0))
-    world.worker(deadly, note=world.note).run()
+    crashing = Consumer("ledger", topics=[TOPIC])
+    crashing.on("limited", order=Order.LATEST)(limit)
+    crashing.on("paid")(lambda event, session: os._exit(0))
+    world.worker(crashing, note=world.worker_state).run()
 
 
-def _inherit(world: World) -> None:
-    world.worker(wills=crash_records([world.note])).run()
+def _recover_crash(world: World) -> None:
+    world.worker(wills=crash_records([world.worker_state])).run()
 
 
 def _jobs(world: World) -> None:
@@ -212,20 +213,20 @@ def _queued(world: World) -> None:
 
 
 def _work(world: World) -> None:
-    world.consume(clerk)
+    world.consume(job_consumer)
 
 
-def _hand_back(world: World) -> None:
-    leaving = Consumer("clerk", queues=[QUEUE], retry=clerk.retry)
+def _release_jobs(world: World) -> None:
+    leaving = Consumer("job_consumer", queues=[QUEUE], retry=job_consumer.retry)
     _leave(world, leaving, leaving.job)
 
 
 def _renew(world: World) -> None:
-    """The first job takes longer than its claims are left alone."""
-    slow = Consumer("clerk", queues=[QUEUE], retry=clerk.retry)
+    """Make the first job outlast the claim renewal interval."""
+    slow = Consumer("job_consumer", queues=[QUEUE], retry=job_consumer.retry)
 
     @slow.job("paid")
-    def patient(job: Envelope, session: Session) -> None:
+    def slow_job(job: Envelope, session: Session) -> None:
         time.sleep(_RENEWED_SECONDS if job.version == 1 else 0)
         credit(job, session)
 
@@ -233,11 +234,11 @@ def _renew(world: World) -> None:
 
 
 def _restart_jobs(world: World) -> None:
-    world.restart(clerk)
+    world.restart(job_consumer)
 
 
 def _has(query: str) -> Work:
-    """Whether PostgreSQL says yes."""
+    """Return a check that evaluates a boolean SQL query."""
     return lambda world: world.one(f"SELECT {query}")
 
 
@@ -245,89 +246,181 @@ SCENARIOS = {
     scenario.name: scenario
     for scenario in (
         Scenario(
-            "record", "a service records events with its own rows", _record, _has("count(*) = 5 FROM outbox"), short=True
+            "record",
+            "a service records events with its own rows",
+            _record,
+            _has("count(*) = 5 FROM outbox"),
+            short=True,
         ),
         Scenario(
-            "publish", "a relay seals what is new, and publishes it", World.relay,
-            lambda world: len(world.entries()) == 7, _recorded, short=True,
+            "publish",
+            "a relay seals and publishes new events",
+            World.relay,
+            lambda world: len(world.entries()) == 7,
+            _recorded,
+            short=True,
         ),
         Scenario(
-            "batches", "a relay seals and publishes several batches", _seal, _has("count(*) = 4 FROM outbox_batch"), _recorded
+            "batches",
+            "a relay seals and publishes several batches",
+            _seal,
+            _has("count(*) = 4 FROM outbox_batch"),
+            _recorded,
         ),
         Scenario(
-            "handle", "a consumer applies what is published", World.consume, _has("count(*) = 4 FROM effects"), _published,
+            "handle",
+            "a consumer applies published events",
+            World.consume,
+            _has("count(*) = 4 FROM effects"),
+            _published,
         ),
         Scenario(
-            "barrier", "PostgreSQL is killed while a consumer applies events", World.consume,
-            _has("count(*) = 4 FROM effects"), _published, kills_postgres=True,
+            "barrier",
+            "PostgreSQL is killed while a consumer applies events",
+            World.consume,
+            _has("count(*) = 4 FROM effects"),
+            _published,
+            kills_postgres=True,
         ),
         Scenario(
-            "pooled", "the same behind PgBouncer", World.consume, _has("count(*) = 4 FROM effects"), _published,
-            kills_postgres=True, pooled=True,
+            "pooled",
+            "the same behind PgBouncer",
+            World.consume,
+            _has("count(*) = 4 FROM effects"),
+            _published,
+            kills_postgres=True,
+            pooled=True,
         ),
         Scenario(
-            "fail", "handlers fail, and their events wait", World.consume, _has("count(*) = 2 FROM message_failures"), _failing
+            "fail",
+            "handlers fail and retries are scheduled",
+            World.consume,
+            _has("count(*) = 2 FROM message_failures"),
+            _failing,
         ),
         Scenario(
-            "retry", "of two events that wait one is applied, and one becomes a dead letter", World.consume,
-            _has("count(*) = 1 FROM dead_letters"), _failed,
+            "retry",
+            "one retry succeeds and another is dead-lettered",
+            World.consume,
+            _has("count(*) = 1 FROM dead_letters"),
+            _failed,
         ),
         Scenario(
-            "requeue", "dead letters are requeued by hand", _requeue, _has("count(*) = 0 FROM dead_letters"), _dead, by_hand=True
+            "requeue",
+            "an operator requeues dead letters",
+            _requeue,
+            _has("count(*) = 0 FROM dead_letters"),
+            _dead,
+            manual=True,
         ),
         Scenario(
-            "stop", "a consumer is asked to stop, and hands back what it has not begun", _stop,
-            _has("count(*) BETWEEN 1 AND 3 FROM effects"), _published,
+            "stop",
+            "a consumer stops and releases unstarted deliveries",
+            _stop,
+            _has("count(*) BETWEEN 1 AND 3 FROM effects"),
+            _published,
         ),
         Scenario(
-            "takeover", "a consumer takes over what a dead one has left", World.consume, _has("count(*) = 4 FROM effects"), _left
+            "takeover",
+            "a consumer reclaims a dead worker's deliveries",
+            World.consume,
+            _has("count(*) = 4 FROM effects"),
+            _left,
         ),
         Scenario(
-            "inherit", "a process follows one that died in a handler", _inherit, _has("count(*) = 3 FROM effects"),
-            _ended_by_event,
+            "inherit",
+            "a process replaces one that crashed in a handler",
+            _recover_crash,
+            _has("count(*) = 3 FROM effects"),
+            _crashed_in_handler,
         ),
         Scenario(
-            "queue", "a relay publishes jobs", World.relay, lambda world: world.redis.zcard(f"{world.queue}:batches") == 4, _jobs,
+            "queue",
+            "a relay publishes jobs",
+            World.relay,
+            lambda world: world.redis.zcard(f"{world.queue}:batches") == 4,
+            _jobs,
             restart=_restart_jobs,
         ),
         Scenario(
-            "work", "a worker claims jobs, does them and says so", _work, _has("count(*) = 2 FROM effects"), _queued,
+            "work",
+            "a worker claims, runs and acknowledges jobs",
+            _work,
+            _has("count(*) = 2 FROM effects"),
+            _queued,
             restart=_restart_jobs,
         ),
         Scenario(
-            "reclaim", "a worker takes over the jobs of a dead one", _work, _has("count(*) = 3 FROM effects"), _jobs_left,
+            "reclaim",
+            "a worker reclaims a dead worker's jobs",
+            _work,
+            _has("count(*) = 3 FROM effects"),
+            _jobs_left,
             restart=_restart_jobs,
         ),
         Scenario(
-            "back", "a worker is asked to stop, and hands back jobs that it has not begun", _hand_back,
-            _has("count(*) = 1 FROM effects"), _queued, restart=_restart_jobs,
-        ),
-        Scenario(
-            "renew", "a worker renews its claims while a job takes long", _renew, _has("count(*) = 2 FROM effects"), _queued,
+            "back",
+            "a worker stops and releases unstarted jobs",
+            _release_jobs,
+            _has("count(*) = 1 FROM effects"),
+            _queued,
             restart=_restart_jobs,
         ),
         Scenario(
-            "lost", "Redis has lost everything, and a relay brings back what is needed", World.relay,
-            lambda world: len(world.entries()) == 2, _redis_lost, whole=False,
+            "renew",
+            "a worker renews its claims during a slow job",
+            _renew,
+            _has("count(*) = 2 FROM effects"),
+            _queued,
+            restart=_restart_jobs,
         ),
         Scenario(
-            "trim", "a relay trims what all have acknowledged", _trim, lambda world: len(world.entries()) == 2, _handled_in_part,
+            "lost",
+            "a relay republishes after Redis loses all data",
+            World.relay,
+            lambda world: len(world.entries()) == 2,
+            _redis_lost,
             whole=False,
         ),
         Scenario(
-            "retention", "a relay drops what is old", World.relay, _has("min(position) > 1000 FROM outbox"), _old, whole=False
+            "trim",
+            "a relay trims acknowledged entries",
+            _trim,
+            lambda world: len(world.entries()) == 2,
+            _handled_in_part,
+            whole=False,
         ),
         Scenario(
-            "restored", "PostgreSQL went back, and a relay begins a new epoch", World.relay,
-            _has("max(epoch) = 2 FROM outbox_epoch"), _restored, whole=False,
+            "retention",
+            "a relay drops an expired partition",
+            World.relay,
+            _has("min(position) > 1000 FROM outbox"),
+            _old,
+            whole=False,
         ),
         Scenario(
-            "begin", "a relay and a consumer run for the first time", _begin, _has("count(*) = 4 FROM effects"), _recorded,
+            "restored",
+            "a relay opens an epoch after a PostgreSQL restore",
+            World.relay,
+            _has("max(epoch) = 2 FROM outbox_epoch"),
+            _restored,
+            whole=False,
+        ),
+        Scenario(
+            "begin",
+            "a relay and a consumer run for the first time",
+            _begin,
+            _has("count(*) = 4 FROM effects"),
+            _recorded,
             since="new",
         ),
         Scenario(
-            "migrate", "all tables are made", World.migrate, _has("to_regclass('dead_letters') IS NOT NULL"), since="empty",
-            by_hand=True,
+            "migrate",
+            "migrations create the tables",
+            World.migrate,
+            _has("to_regclass('dead_letters') IS NOT NULL"),
+            since="empty",
+            manual=True,
         ),
     )
-}  # fmt: skip
+}

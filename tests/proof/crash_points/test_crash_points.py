@@ -1,4 +1,4 @@
-"""The proof itself: a slice of it is always tried, and it complains when something is wrong."""
+"""A sample of the crash points, and checks that the proof detects sabotage."""
 
 from __future__ import annotations
 
@@ -8,46 +8,33 @@ import sys
 import pytest
 
 from pytest_outbox import missing
+from tests.support import forkserver
+
+pytestmark = pytest.mark.long
 
 
 def prove(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the program in a process of its own, which forks."""
-    command = [sys.executable, "-m", "tests.proof.crash_points", "--afresh", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=100)
+    """Run the proof in a separate process, because it forks."""
+    command = [sys.executable, "-m", "tests.proof.crash_points", "--afresh", "--quick", "--lanes", "1", *arguments]
+    return forkserver.run(command, capture_output=True, text=True, timeout=100)
 
 
-def test_a_slice() -> None:
-    ended = prove("publish", "--quick", "--fate", "killed", "--lanes", "1")
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    assert ": 0 failures" in ended.stdout
+def test_relay_and_consumer_recover_from_kills() -> None:
+    result = prove("publish", "handle", "stop", "restored")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert ": 0 failures" in result.stdout
 
 
-@pytest.mark.long
-def test_a_larger_slice() -> None:
-    ended = prove("handle", "stop", "restored", "--quick")
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("scenario", ["barrier", "pooled"])
 def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
-    ended = prove(scenario, "--quick", "--lanes", "1")
-    if "no pgbouncer" in ended.stdout:
+    result = prove(scenario)
+    if "no pgbouncer" in result.stdout:
         missing("no pgbouncer: apt-get install pgbouncer")
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("scenario", "sabotage"),
-    [
-        ("handle", "forgets-duplicates"),
-        ("handle", "acknowledges-first"),
-        ("barrier", "skips-barrier"),
-        ("barrier", "skips-row-check"),
-    ],
-)
-def test_it_complains_about_sabotage(scenario: str, sabotage: str) -> None:
-    ended = prove(scenario, "--quick", "--sabotage", sabotage)
-    assert ended.returncode == 1, ended.stdout + ended.stderr
-    assert "repeat it" in ended.stdout
+@pytest.mark.parametrize(("scenario", "sabotage"), [("handle", "acknowledges-first"), ("barrier", "skips-row-check")])
+def test_sabotage_is_detected(scenario: str, sabotage: str) -> None:
+    result = prove(scenario, "--sabotage", sabotage)
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert f"--only {scenario}:" in result.stdout

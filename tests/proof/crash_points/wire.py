@@ -1,10 +1,10 @@
-"""Runs something in a process of its own and ends it at one exact exchange with PostgreSQL or Redis.
+"""Run a child process and interrupt it at an exact exchange with PostgreSQL or Redis.
 
-The process reaches both servers through here, where its exchanges are counted: a request with the reply to it, on whichever
-connection. This is one loop without threads, so that the count says in which order they came.
+The child connects through this proxy, which counts exchanges (a request and its reply) across all connections. The
+proxy is single-threaded, so the count defines their order.
 
-When the process is dead, its connections are closed as the kernel closes them, and the servers are given the time to finish with
-them: what was sent is done, what was begun and not committed is rolled back. So a point is the same state each time.
+After the child dies, the proxy closes its connections and waits for the servers to execute the sent requests and roll
+back open transactions. Each point therefore produces a repeatable state.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-#: Longer than anything here takes on a busy machine; what takes longer is stuck.
+#: A process that runs longer than this is considered stuck.
 _SECONDS = 30.0
-#: What is about the connection alone, and may be said without waiting for the reply: no exchange. PostgreSQL's Terminate has none.
-_ASIDE = re.compile(rb"X\0\0\0\x04|\*\d+\r\n\$\d\r\n(HELLO|CLIENT)\r\n")
-#: What PostgreSQL says last where a transaction is open.
+#: Not counted as exchanges: Redis connection setup, which may be pipelined, and PostgreSQL's unanswered Terminate.
+_UNCOUNTED = re.compile(rb"X\0\0\0\x04|\*\d+\r\n\$\d\r\n(HELLO|CLIENT)\r\n")
+#: PostgreSQL's ReadyForQuery messages inside a transaction.
 _OPEN = (b"Z\0\0\0\x05T", b"Z\0\0\0\x05E")
-#: What may change something; a prepared statement is known by its name alone.
+#: Requests that may write. Prepared statements are included because only their names are visible.
 _WRITES = re.compile(
     rb"(?i)\b(insert|update|delete|create|alter|drop|truncate)\b|_pg3_\d|consumer_[0-9a-f]{16}|for key share"
 )
@@ -42,82 +42,82 @@ _READS = re.compile(rb"(?i)[*$\d\r\n]+(info|hmget|smembers|xpending|xrevrange|su
 _LABEL = 72
 
 
-class Fate(StrEnum):
-    """What happens at an exchange."""
+class Fault(StrEnum):
+    """The fault injected at an exchange."""
 
     KILLED = "killed"  #: the process is dead before the request is sent
-    #: the request is carried out, and the process dead before the reply arrives; its machine, too, so that the servers do not
-    #: know it: they keep its connections, with open transactions and their locks, until `Wires.bury`
+    #: the request executes and the host fails before the reply; the servers keep its connections, transactions and
+    #: locks until `ExchangeProxy.close_orphans`
     LOST = "lost"
-    #: the same, but its last request is carried out only then: it was on its way
+    #: like LOST, but the request is delayed until `ExchangeProxy.close_orphans`
     LATE = "late"
     CUT = "cut"  #: the request is carried out, but its connection breaks before the reply arrives; the process lives
     CRASH = "crash"  #: PostgreSQL is killed and restarted before the request is sent; the process lives
 
     @property
     def kills_process(self) -> bool:
-        return self not in (Fate.CUT, Fate.CRASH)
+        return self not in (Fault.CUT, Fault.CRASH)
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """How a process ended.
+class ProcessResult:
+    """The result of running a child process.
 
     Attributes:
-        exchanges: what was asked for at each of them, in their order.
-        lasting: numbers of those that change something that stays, whatever becomes of the process.
-        open: numbers of those after which a transaction is open.
-        reached: whether there was the one at which something was to happen.
-        trouble: what the process failed of by itself; empty: it did not.
-        log: what it said.
+        exchanges: A label for each request, in order.
+        persistent: Numbers of the exchanges that change persistent state.
+        open: Numbers of the exchanges that leave a transaction open.
+        reached: Whether the fault's exchange was reached.
+        failure: An unexpected failure of the process, or an empty string.
+        log: The process's output.
     """
 
     exchanges: list[str]
-    lasting: list[int]
+    persistent: list[int]
     open: list[int]
     reached: bool
-    trouble: str
+    failure: str
     log: str
 
 
-class Wires:
-    """The way to some servers, by name, on 127.0.0.1; one process at a time.
+class ExchangeProxy:
+    """A proxy to named servers on 127.0.0.1, for one process at a time.
 
     Args:
         crash: Kills and restarts PostgreSQL.
 
     Attributes:
-        ports: where a process finds them.
+        ports: The listening port for each server.
     """
 
     def __init__(self, targets: Mapping[str, int], crash: Callable[[], object]) -> None:
         self._targets, self._crash = targets, crash
         self._listening = {name: socket.create_server(("127.0.0.1", 0), backlog=64) for name in targets}
         self.ports = {name: each.getsockname()[1] for name, each in self._listening.items()}
-        self._left: list[_Line] = []
+        self._left: list[_Link] = []
 
     @property
-    def haunted(self) -> bool:
-        """Whether the servers still have connections of somebody dead."""
+    def has_orphans(self) -> bool:
+        """Whether the servers still have connections from a dead process."""
         return bool(self._left)
 
-    def bury(self) -> None:
-        """Let the servers know that whoever was `Fate.LOST` is dead."""
+    def close_orphans(self) -> None:
+        """Deliver delayed requests and close the connections of dead processes."""
         while self._left:
-            line = self._left.pop()
-            if line.late:
-                line.server.settimeout(_SECONDS)
-                line.server.sendall(line.late)
-                line.server.recv(1)
-            _finish(line)
+            link = self._left.pop()
+            if link.late:
+                link.server.settimeout(_SECONDS)
+                link.server.sendall(link.late)
+                link.server.recv(1)
+            _finish(link)
 
     def close(self) -> None:
-        self.bury()
+        self.close_orphans()
         for each in self._listening.values():
             each.close()
 
-    def run(self, work: Callable[[], object], number: int = 0, fate: Fate = Fate.KILLED) -> Ended:
-        """Call `work` in a child of this process, and let `fate` have it at exchange `number`; 0: at none."""
+    def run(self, work: Callable[[], object], number: int = 0, fate: Fault = Fault.KILLED) -> ProcessResult:
+        """Call `work` in a child process and inject `fate` at exchange `number`; 0 injects nothing."""
         run = _Run(self._listening, self._targets, number, fate, self._crash)
         try:
             return run.run(work)
@@ -126,17 +126,17 @@ class Wires:
 
 
 @dataclass(eq=False, slots=True)
-class _Line:
-    """A connection of the process, and ours to the server."""
+class _Link:
+    """A client connection and the corresponding server connection."""
 
     name: str
     client: socket.socket
     server: socket.socket
     number: int = 0  # of its last exchange
-    writes: bool = False  # its last exchange, or its transaction
+    writes: bool = False  # the last exchange or its transaction may write
     asked: bool = False  # the server has not answered yet
-    doomed: bool = False  # its answer is to be lost
-    late: bytes = b""  # what the server is to get when the process is dead
+    drop_reply: bool = False  # discard the next reply
+    late: bytes = b""  # request to deliver after the process has died
 
 
 class _Run:
@@ -145,54 +145,54 @@ class _Run:
         listening: Mapping[str, socket.socket],
         targets: Mapping[str, int],
         number: int,
-        fate: Fate,
+        fate: Fault,
         crash: Callable[[], object],
     ) -> None:
         self._crash = crash
         self._listening, self._targets, self._number, self._fate = listening, targets, number, fate
         self._exchanges: list[str] = []
-        self._lasting: list[int] = []
+        self._persistent: list[int] = []
         self._open: list[int] = []
         self._reached = False
-        self._lines: list[_Line] = []
+        self._links: list[_Link] = []
         self._selector = selectors.DefaultSelector()
-        self.left: list[_Line] = []
+        self.left: list[_Link] = []
 
-    def run(self, work: Callable[[], object]) -> Ended:
+    def run(self, work: Callable[[], object]) -> ProcessResult:
         alive, held = os.pipe()
         with tempfile.TemporaryFile() as log, self._selector:
             pid = os.fork()
             if not pid:
-                _be_the_child(work, log.fileno())
+                _run_child(work, log.fileno())
             os.close(held)
             self._selector.register(alive, selectors.EVENT_READ)
             for name, listener in self._listening.items():
                 self._selector.register(listener, selectors.EVENT_READ, name)
-            trouble = ""
+            failure = ""
             try:
                 if not self._forward(alive):
-                    asked = [self._exchanges[line.number - 1] for line in self._lines if line.asked]
-                    trouble = f"it did not end within {_SECONDS:g} s, and waits for {asked or 'nobody'}"
+                    asked = [self._exchanges[link.number - 1] for link in self._links if link.asked]
+                    failure = f"timed out after {_SECONDS:g} s; unanswered requests: {asked}"
             finally:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
                 _, status = os.waitpid(pid, 0)
                 os.close(alive)
-                if self._reached and self._fate in (Fate.LOST, Fate.LATE):
-                    self.left = self._lines
+                if self._reached and self._fate in (Fault.LOST, Fault.LATE):
+                    self.left = self._links
                 else:
-                    for line in self._lines:
-                        _finish(line)
+                    for link in self._links:
+                        _finish(link)
             self._refuse_late()
             log.seek(0)
-            said = log.read().decode(errors="replace")
+            output = log.read().decode(errors="replace")
             died_here = self._reached and self._fate.kills_process
-            if not trouble and status and not died_here:
-                trouble = f"it ended with {os.waitstatus_to_exitcode(status)}: {said.strip().rpartition(chr(10))[2]}"
-            return Ended(self._exchanges, self._lasting, self._open, self._reached, trouble, said)
+            if not failure and status and not died_here:
+                failure = f"exit status {os.waitstatus_to_exitcode(status)}: {output.strip().rpartition(chr(10))[2]}"
+            return ProcessResult(self._exchanges, self._persistent, self._open, self._reached, failure, output)
 
     def _forward(self, alive: int) -> bool:
-        """Until the process is dead, or is to be; False: it is stuck."""
+        """Forward traffic until the process exits or must be killed. Return False on timeout."""
         end = time.monotonic() + _SECONDS
         while time.monotonic() < end:
             for key, _ in self._selector.select(1):
@@ -200,7 +200,7 @@ class _Run:
                     return True
                 if isinstance(key.data, str):
                     self._accept(key.data)
-                elif isinstance(key.data, _Line) and key.data in self._lines:
+                elif isinstance(key.data, _Link) and key.data in self._links:
                     from_client = key.fileobj is key.data.client
                     if (self._up if from_client else self._down)(key.data):
                         return True
@@ -211,66 +211,66 @@ class _Run:
         server = socket.create_connection(("127.0.0.1", self._targets[name]))
         for each in (client, server):
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        line = _Line(name, client, server)
-        self._lines.append(line)
-        self._selector.register(client, selectors.EVENT_READ, line)
-        self._selector.register(server, selectors.EVENT_READ, line)
+        link = _Link(name, client, server)
+        self._links.append(link)
+        self._selector.register(client, selectors.EVENT_READ, link)
+        self._selector.register(server, selectors.EVENT_READ, link)
 
-    def _up(self, line: _Line) -> bool:
-        """What the process says; True: it is to die now."""
-        data = _received(line.client)
+    def _up(self, link: _Link) -> bool:
+        """Forward a request. Return True if the process must be killed now."""
+        data = _received(link.client)
         if not data:
-            self._drop(line)
+            self._drop(link)
             return False
-        if not line.asked and not _ASIDE.match(data):
-            line.asked = True
-            self._exchanges.append(f"{line.name}: {_label(data)}")
-            line.number = len(self._exchanges)
-            writes = not _READS.match(data) if line.name == "Redis" else _WRITES.search(data)
-            line.writes = bool(line.writes or writes) and b"ROLLBACK\0" not in data
-            if line.number == self._number:
+        if not link.asked and not _UNCOUNTED.match(data):
+            link.asked = True
+            self._exchanges.append(f"{link.name}: {_label(data)}")
+            link.number = len(self._exchanges)
+            writes = not _READS.match(data) if link.name == "Redis" else _WRITES.search(data)
+            link.writes = bool(link.writes or writes) and b"ROLLBACK\0" not in data
+            if link.number == self._number:
                 self._reached = True
-                if self._fate is Fate.LATE:
-                    line.late = data
-                if self._fate in (Fate.KILLED, Fate.LATE):
+                if self._fate is Fault.LATE:
+                    link.late = data
+                if self._fate in (Fault.KILLED, Fault.LATE):
                     return True
-                if self._fate is Fate.CRASH:
+                if self._fate is Fault.CRASH:
                     self._crash()
                 else:
-                    line.doomed = True
-        with suppress(ConnectionError):  # after a crash; `_down` closes the line
-            line.server.sendall(data)
+                    link.drop_reply = True
+        with suppress(ConnectionError):  # after a crash; `_down` closes the link
+            link.server.sendall(data)
         return False
 
-    def _down(self, line: _Line) -> bool:
-        """What the server says; True: the process is to die now."""
-        data = _received(line.server)
-        line.asked = False
+    def _down(self, link: _Link) -> bool:
+        """Forward a reply. Return True if the process must be killed now."""
+        data = _received(link.server)
+        link.asked = False
         if data.endswith(_OPEN):
-            self._open.append(line.number)
+            self._open.append(link.number)
             if _COMMITTED in data:
-                self._lasting.append(line.number)
-        elif line.writes:
-            line.writes = False
+                self._persistent.append(link.number)
+        elif link.writes:
+            link.writes = False
             if not data.startswith(b"-NOSCRIPT"):
-                self._lasting.append(line.number)
-        if line.doomed and self._fate is Fate.LOST:
+                self._persistent.append(link.number)
+        if link.drop_reply and self._fate is Fault.LOST:
             return True
-        if line.doomed or not data:
-            self._drop(line)
+        if link.drop_reply or not data:
+            self._drop(link)
             return False
-        with suppress(OSError):  # it has just closed
-            line.client.sendall(data)
+        with suppress(OSError):  # the client may have disconnected
+            link.client.sendall(data)
         return False
 
-    def _drop(self, line: _Line) -> None:
-        self._lines.remove(line)
-        self._selector.unregister(line.client)
-        self._selector.unregister(line.server)
-        _finish(line)
+    def _drop(self, link: _Link) -> None:
+        self._links.remove(link)
+        self._selector.unregister(link.client)
+        self._selector.unregister(link.server)
+        _finish(link)
 
     def _refuse_late(self) -> None:
-        """Connections that it had begun, and nobody took."""
+        """Close connections left in the accept queue."""
         for listener in self._listening.values():
             listener.setblocking(False)
             with suppress(BlockingIOError):
@@ -279,16 +279,16 @@ class _Run:
             listener.setblocking(True)
 
 
-def _finish(line: _Line) -> None:
-    """Close a connection at both ends; returns when the server has done what it was sent, and has closed, too."""
+def _finish(link: _Link) -> None:
+    """Close both ends, and wait until the server has executed pending requests and disconnected."""
     # The process sees a reset, not an orderly end.
-    line.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    line.client.close()
-    line.server.settimeout(_SECONDS)
-    with line.server, suppress(ConnectionError, TimeoutError):  # it may wait for a lock, and not look at us
+    link.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    link.client.close()
+    link.server.settimeout(_SECONDS)
+    with link.server, suppress(ConnectionError, TimeoutError):  # the server may be blocked on a lock
         with suppress(OSError):
-            line.server.shutdown(socket.SHUT_WR)
-        while line.server.recv(65536):
+            link.server.shutdown(socket.SHUT_WR)
+        while link.server.recv(65536):
             pass
 
 
@@ -299,20 +299,20 @@ def _received(connection: socket.socket) -> bytes:
 
 
 def _label(data: bytes) -> str:
-    """Something readable of a request."""
+    """Return a readable excerpt of a request."""
     words = re.findall(rb"[\x20-\x7e\n]{3,}", data)
     text = b" ".join(word for word in words if not re.fullmatch(rb"\W*\d*\W*", word))
     return " ".join(text.decode().split())[:_LABEL]
 
 
-def _be_the_child(work: Callable[[], Any], log: int) -> None:
-    """Never returns."""
+def _run_child(work: Callable[[], Any], log: int) -> None:
+    """Run `work` and exit the process."""
     status = 1
     try:
         os.dup2(log, 1)
         os.dup2(log, 2)
-        signal.alarm(round(_SECONDS) + 5)  # it ends also where nobody is left to end it
-        faulthandler.dump_traceback_later(_SECONDS - 5, file=2)  # of all threads, if it is stuck
+        signal.alarm(round(_SECONDS) + 5)  # exits even if the parent has died
+        faulthandler.dump_traceback_later(_SECONDS - 5, file=2)  # diagnoses a hang
         work()
         status = 0
     except BaseException:
@@ -320,4 +320,4 @@ def _be_the_child(work: Callable[[], Any], log: int) -> None:
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
-        os._exit(status)  # nothing of the parent's is to be cleaned up
+        os._exit(status)  # skips the parent's cleanup handlers

@@ -1,4 +1,4 @@
-"""A small service, its relay and its consumers, with a database and a Redis of their own; and what must be true of them."""
+"""The system under test (a producer, a relay and consumers on dedicated servers) and its invariants."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, ClassVar, Self
+from unittest import mock
 
 import psycopg
 import redis
@@ -26,42 +27,44 @@ from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.settings import RelaySettings
-from tests.proof.crash_points.wire import Ended, Fate, Wires
+from tests.proof.crash_points.wire import ExchangeProxy, Fault, ProcessResult
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import port_of
 from tests.support.relay_harness import version_order
 from tests.support.wal import wal_writer_suspended
 
 TOPIC, QUEUE = "accounts", "letters"
-#: Nothing but what is at hand is due within a run, so that each one has the same exchanges.
+#: An interval in seconds that never elapses during a run, which keeps the exchanges repeatable.
 _NEVER = 60.0
-#: What is saved at the beginning of a run is younger at its end, and what `World.age` has changed is older.
+#: Retention in seconds: longer than a run, and shorter than the shift of `World.age`.
 _HOUR = 3600
-#: A handler that has failed so often is not called again.
+#: Attempts before an event is dead-lettered.
 _ATTEMPTS = 2
 
-#: `payments` is what the service writes, `effects` what handlers do. That nothing there is unique shows what is done twice.
+#: The producer writes `payments` and handlers write `effects`. Neither has a unique key, so duplicates are visible.
 TABLES = """
-    CREATE TABLE public.payments (event_id uuid, key text, version bigint, fails int, paid_at timestamptz DEFAULT now());
+    CREATE TABLE public.payments (
+        event_id uuid, key text, version bigint, fails int, paid_at timestamptz DEFAULT now()
+    );
     CREATE TABLE public.effects (event_id uuid, key text, version bigint);
     CREATE TABLE public.limits (key text PRIMARY KEY, version bigint);
-    CREATE TABLE public.mended (at timestamptz DEFAULT now())
+    CREATE TABLE public.fixed (at timestamptz DEFAULT now())
 """
 
 
 def credit(event: Envelope, session: Session) -> None:
-    """Do what is to be done once. It fails as often as the event says, unless somebody has mended it."""
+    """Record an effect. Fail as often as the payload specifies, unless the table `fixed` has a row."""
     row = {"id": event.id, "key": event.key, "version": event.version}
     session.execute(text("INSERT INTO public.effects VALUES (:id, :key, :version)"), row)
     if fails := event.payload["fails"]:
         # The handler's own transaction has already deleted this row, so read it on another connection.
         failed = World.current.one("SELECT attempts FROM public.message_failures WHERE event_id = %s", event.id) or 0
-        if failed < fails and not session.scalar(text("SELECT count(*) FROM public.mended")):
+        if failed < fails and not session.scalar(text("SELECT count(*) FROM public.fixed")):
             raise ValueError("the handler is broken")
 
 
 def limit(event: Envelope, session: Session) -> None:
-    """Set, without looking at what is there: the order is the consumer's to keep."""
+    """Overwrite unconditionally: ordering is the library's responsibility."""
     statement = (
         "INSERT INTO public.limits VALUES (:key, :version) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
     )
@@ -72,20 +75,20 @@ ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(_ATTEMPTS))
 ledger.on("paid")(credit)
 ledger.on("limited", order=Order.LATEST)(limit)
 
-clerk = Consumer("clerk", queues=[QUEUE], retry=Retry(_ATTEMPTS))
-clerk.job("paid")(credit)
+job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(_ATTEMPTS))
+job_consumer.job("paid")(credit)
 
 
 class World:
-    """One database, and one Redis that is ours alone.
+    """A database and a dedicated Redis server, with snapshots of both.
 
     Args:
-        server: a PostgreSQL server that may be killed.
-        redis_url: of a server that is emptied again and again.
+        server: A PostgreSQL server that may be killed.
+        redis_url: A server that may be flushed.
 
     Attributes:
-        note: where a consumer's process may say what it is at, so that another one can read it.
-        current: in a child process, the world that started it.
+        worker_state: Shared memory from which a replacement worker reads crash records.
+        current: In a child process, the instance that started it.
     """
 
     current: ClassVar[World]
@@ -94,22 +97,22 @@ class World:
         self._postgres, self._server = server, server.url
         self._bouncer: Bouncer | None = None
         self._ports = {"PostgreSQL": port_of(server.url), "Redis": port_of(redis_url)}
-        self.wires, self._wired = Wires(self._ports, self._crash), False
+        self.proxy, self._proxied = ExchangeProxy(self._ports, self._crash), False
         self.redis: Any = redis.Redis.from_url(redis_url)
-        (self.note,) = allocate_states(1)
+        (self.worker_state,) = allocate_states(1)
         self._admin = psycopg.connect(server.url, autocommit=True)
         self._saved: dict[str, dict[bytes, bytes]] = {}
-        self._made: set[str] = set()
+        self._databases: set[str] = set()
         self._name = f"crash_{secrets.token_hex(4)}"
         self._database: psycopg.Connection[Any] | None = None
 
     def close(self) -> None:
-        self.leave()
-        for name in list(self._made):
+        self.disconnect()
+        for name in list(self._databases):
             self._drop(name)
         self._admin.close()
         self.redis.close()
-        self.wires.close()
+        self.proxy.close()
         self.set_pooled(False)
 
     def set_pooled(self, pooled: bool) -> None:
@@ -125,26 +128,26 @@ class World:
         self._postgres.start()
         self._admin = psycopg.connect(self._server, autocommit=True)
 
-    # --- how it stands: a new one each time, or as it was saved ---
+    # --- snapshots ---
 
     def open(self) -> None:
-        """Save the states that scenarios begin with: ``empty``, without our tables; ``new``; ``ready``, where all has run before."""
+        """Save the initial snapshots: ``empty`` (unmigrated), ``new`` (migrated) and ``ready`` (after a first run)."""
         self.redis.flushall()
         self._clone(self._name, "template0")
         self.db.execute(TABLES)
         self.save("empty")
-        # In this process, whose children then begin with what Python has learned by it.
+        # Run in this process, so that children inherit the imports and warm caches.
         self.migrate()
         self.save("new")
-        self.restart(ledger, clerk)
+        self.restart(ledger, job_consumer)
         self.begin("new")
         self.relay()
-        self.consume(ledger, clerk)
+        self.consume(ledger, job_consumer)
         self.save("ready")
 
     def begin(self, saved: str) -> None:
-        """Everything as it was when it was saved under that name."""
-        self.leave()
+        """Restore the named snapshot."""
+        self.disconnect()
         self._drop(self._name)
         self._clone(self._name, f"{self._name}_{saved}")
         self.redis.flushall()
@@ -155,12 +158,12 @@ class World:
             pipeline.execute()
 
     def has(self, name: str) -> bool:
-        """Whether something is saved under that name."""
+        """Return whether the snapshot exists."""
         return name in self._saved
 
     def save(self, name: str) -> None:
-        """Keep everything as it is now."""
-        self.leave()
+        """Save a snapshot of both servers."""
+        self.disconnect()
         self._drop(f"{self._name}_{name}")
         self._clone(f"{self._name}_{name}", self._name)
         keys = self.redis.keys()
@@ -169,7 +172,7 @@ class World:
                 pipeline.dump(key)
             self._saved[name] = dict(zip(keys, pipeline.execute(), strict=True))
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Close our own connection to the database."""
         if self._database is not None:
             self._database.close()
@@ -178,15 +181,15 @@ class World:
     def _clone(self, name: str, template: str) -> None:
         statement = "CREATE DATABASE {} TEMPLATE {} STRATEGY FILE_COPY"
         self._admin.execute(sql.SQL(statement).format(sql.Identifier(name), sql.Identifier(template)))
-        self._made.add(name)
+        self._databases.add(name)
 
     def _drop(self, name: str) -> None:
         self._admin.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
-        self._made.discard(name)
+        self._databases.discard(name)
 
     @property
     def db(self) -> psycopg.Connection[Any]:
-        """To look at the database, past the wires."""
+        """A database connection that bypasses the proxy."""
         if self._database is None:
             self._database = psycopg.connect(self._server, dbname=self._name, autocommit=True)
         return self._database
@@ -195,38 +198,40 @@ class World:
         row = self.db.execute(query, parameters).fetchone()
         return row[0] if row else None
 
-    # --- what runs in processes of their own, by the wires ---
+    # --- operations for child processes ---
 
     @property
-    def addresses(self) -> dict[str, str]:
-        ports = self.wires.ports if self._wired else self._ports
+    def urls(self) -> dict[str, str]:
+        ports = self.proxy.ports if self._proxied else self._ports
         return {
-            "database_url": f"postgresql://postgres@127.0.0.1:{ports['PostgreSQL']}/{self._name}?sslmode=disable&gssencmode=disable",
+            "database_url": (
+                f"postgresql://postgres@127.0.0.1:{ports['PostgreSQL']}/{self._name}?sslmode=disable&gssencmode=disable"
+            ),
             "redis_url": f"redis://127.0.0.1:{ports['Redis']}/0",
         }
 
-    def run(self, work: Callable[[Self], object], number: int = 0, fate: Fate = Fate.KILLED) -> Ended:
-        """See `Wires.run`; `work` gets this world."""
+    def run(self, work: Callable[[Self], object], number: int = 0, fate: Fault = Fault.KILLED) -> ProcessResult:
+        """See `ExchangeProxy.run`; `work` gets this world."""
 
-        def wired() -> None:
-            self._wired, World.current = True, self
-            runner._FLUSH_SECONDS = math.inf  # the exchanges must not depend on machine load
-            work(self)
+        def proxied() -> None:
+            self._proxied, World.current = True, self
+            with mock.patch.object(runner, "_FLUSH_SECONDS", math.inf):  # exchanges must not depend on machine load
+                work(self)
 
-        self.leave()
-        with wal_writer_suspended(self._postgres) if fate is Fate.CRASH else nullcontext():
-            return self.wires.run(wired, number, fate)
+        self.disconnect()
+        with wal_writer_suspended(self._postgres) if fate is Fault.CRASH else nullcontext():
+            return self.proxy.run(proxied, number, fate)
 
     def pay(self, *versions: int, key: str = "A", fails: int = 0, job: bool = False, **fields: Any) -> None:
-        """A transaction of the service with a payment of each version and its event, or job; and one event with a new limit.
+        """Commit a payment and an event or job per version. Events are followed by one "limited" event.
 
         Args:
-            fails: so often its handler does.
+            fails: How many times each payment's handler fails.
         """
         given = {"type": "paid", "key": key, "payload": {"fails": fails}} | fields
         where = {"queue": QUEUE} if job else {"topic": TOPIC}
         events = [(Job if job else Event)(**where, version=version, **given) for version in versions]
-        with psycopg.connect(self.addresses["database_url"]) as connection:
+        with psycopg.connect(self.urls["database_url"]) as connection:
             for event in events:
                 row = event.id, key, event.version, fails
                 connection.execute("INSERT INTO public.payments VALUES (%s, %s, %s, %s)", row)
@@ -234,17 +239,22 @@ class World:
             record(connection, *events, *limited)
 
     def migrate(self) -> None:
-        """Make the tables of both sides."""
+        """Create the outbox and consumer tables."""
         for branch in ("outbox", "consumer"):
-            schemas.upgrade(self.addresses["database_url"], branch)  # type: ignore[arg-type]
+            schemas.upgrade(self.urls["database_url"], branch)  # type: ignore[arg-type]
 
     def relay(self, **options: Any) -> None:
-        """Run a relay, until it finds nothing to do."""
+        """Run a relay until it is idle."""
         settings = {
-            "check_seconds": _NEVER, "trim_seconds": _NEVER, "backoff_max_seconds": 0.01, "partition_rows": 1000,
-            "partitions_ahead": 1, "retention_seconds": _HOUR, "stream_keep_seconds": _HOUR,
-        }  # fmt: skip
-        _RelayUntilQuiet(RelaySettings(**(settings | self.addresses | options))).run()
+            "check_seconds": _NEVER,
+            "trim_seconds": _NEVER,
+            "backoff_max_seconds": 0.01,
+            "partition_rows": 1000,
+            "partitions_ahead": 1,
+            "retention_seconds": _HOUR,
+            "stream_keep_seconds": _HOUR,
+        }
+        _RelayUntilIdle(RelaySettings(**(settings | self.urls | options))).run()
 
     def worker(
         self,
@@ -254,41 +264,39 @@ class World:
         wills: Sequence[CrashRecord] = (),
         **options: Any,
     ) -> Worker:
-        """A process of a consumer, which runs until it finds nothing to do."""
+        """Return a worker that stops when idle."""
         settings = {
-            "check_seconds": 1.0 if self.haunted else _NEVER,
+            "check_seconds": 1.0 if self.has_orphans else _NEVER,
             "block_seconds": 0.001,
             "backoff_max_seconds": 0.01,
         }
-        settings |= {"claim_seconds": 1.0 if self.haunted else _NEVER, "ledger_partitions_ahead": 1}
-        return _WorkerUntilQuiet(
-            consumer, ConsumerSettings(**(settings | self.addresses | options)), note=note, wills=wills
-        )
+        settings |= {"claim_seconds": 1.0 if self.has_orphans else _NEVER, "ledger_partitions_ahead": 1}
+        return _WorkerUntilIdle(consumer, ConsumerSettings(**(settings | self.urls | options)), note=note, wills=wills)
 
     def consume(self, *consumers: Consumer, **options: Any) -> None:
-        """Run each consumer, until it finds nothing to do."""
+        """Run each consumer until it is idle."""
         for consumer in consumers or (ledger,):
             self.worker(consumer, **options).run()
 
     def restart(self, *consumers: Consumer) -> None:
-        """Everything that a crash may have ended, until it finds nothing to do. That it works is seen by another payment."""
-        self.pay(1, key=secrets.token_hex(4), job=clerk in consumers)
+        """Run the relay and consumers until idle, with a new payment to show that they make progress."""
+        self.pay(1, key=secrets.token_hex(4), job=job_consumer in consumers)
         self.relay()
         self.consume(*consumers)
 
     @property
-    def haunted(self) -> bool:
-        """Whether the servers still have connections of a process that is dead."""
-        return self.wires.haunted
+    def has_orphans(self) -> bool:
+        """Whether the servers still have connections from a dead process."""
+        return self.proxy.has_orphans
 
-    def bury(self) -> None:
-        """Let them know."""
-        self.wires.bury()
+    def close_orphans(self) -> None:
+        """Close the connections of dead processes."""
+        self.proxy.close_orphans()
 
     # --- time ---
 
     def pass_time(self) -> None:
-        """An hour goes by: claims of the dead end, and what waits is due."""
+        """Simulate an hour: claims expire, and retries and delayed jobs become due."""
         for group in self._groups():
             name = group["name"]
             for entry in self.redis.xpending_range(self.key, name, "-", "+", 1000):
@@ -301,7 +309,7 @@ class World:
         self.db.execute("UPDATE public.message_failures SET next_attempt_at = next_attempt_at - interval '1 hour'")
 
     def age(self) -> None:
-        """A day goes by for all that the outbox has."""
+        """Make the outbox contents one day older."""
         for column in (
             "payments SET paid_at = paid_at",
             "outbox SET created_at = created_at",
@@ -309,12 +317,12 @@ class World:
         ):
             self.db.execute(f"UPDATE public.{column} - interval '1 day'")
 
-    # --- what is there ---
+    # --- inspection ---
 
     key, queue = f"{{{TOPIC}}}", f"{{{QUEUE_PREFIX}{QUEUE}}}"
 
     def entries(self) -> list[dict[str, str]]:
-        """Of the stream, oldest first."""
+        """Return the stream's entries, oldest first."""
         return [{k.decode(): v.decode() for k, v in fields.items()} for _, fields in self.redis.xrange(self.key)]
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -322,16 +330,8 @@ class World:
             return list(self.redis.xinfo_groups(self.key))
         return []
 
-    def shape(self) -> list[tuple[Any, ...]]:
-        """The columns of all tables that are no partitions, and their indexes."""
-        return self.db.execute("""
-            SELECT c.relname, c.relkind, a.attname, a.atttypid::regtype::text, a.attnotnull
-            FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-            WHERE c.relnamespace = 'public'::regnamespace AND NOT c.relispartition AND a.attnum > 0 ORDER BY 1, a.attnum
-        """).fetchall()
-
     def unsettled(self) -> list[str]:
-        """What is still to be done by somebody."""
+        """Describe the remaining work."""
         found = [f"{g['name'].decode()}: {g['pending']} deliveries are pending" for g in self._groups() if g["pending"]]
         if waiting := self.one("SELECT count(*) FROM public.message_failures"):
             found.append(f"{waiting} events wait in message_failures")
@@ -340,30 +340,30 @@ class World:
         return found
 
     def violations(self, whole: bool = True) -> list[str]:
-        """What is not as it must be once everything is quiet.
+        """Return the violated invariants of the idle system.
 
         Args:
-            whole: nothing was lost or trimmed, so that every event is in the stream, and once.
+            whole: Require every event to be in the stream exactly once.
         """
         found = self.unsettled()
         rows = self.db.execute("""
             SELECT event_id::text, key, version, fails, paid_at > now() - interval '1 hour' FROM public.payments
         """).fetchall()
-        mended = self.one("SELECT count(*) FROM public.mended")
+        fixed = self.one("SELECT count(*) FROM public.fixed")
         paid = Counter(row[:3] for row in rows)
-        young = Counter(row[:3] for row in rows if row[4])
-        bad = Counter(row[:3] for row in rows if row[3] >= _ATTEMPTS and not mended)
+        recent = Counter(row[:3] for row in rows if row[4])
+        bad = Counter(row[:3] for row in rows if row[3] >= _ATTEMPTS and not fixed)
         events = self._count("outbox WHERE type = 'paid'")
-        for what, here, there in (
-            ("payments without an event", young, events),
-            ("events without a payment, or old ones", events, young),
+        for description, here, there in (
+            ("payments without an event", recent, events),
+            ("events without a payment, or past retention", events, recent),
             ("payments without their effect", paid - bad, self._count("effects")),
-            ("effects too many", self._count("effects"), paid - bad),
+            ("unexpected effects", self._count("effects"), paid - bad),
             ("dead letters lost", bad, self._count("dead_letters")),
-            ("dead letters too many", self._count("dead_letters"), bad),
+            ("unexpected dead letters", self._count("dead_letters"), bad),
         ):
             if missing := here - there:
-                found.append(f"{what}: {_shown(missing)}")
+                found.append(f"{description}: {_describe(missing)}")
         limits = self._count("limits", "key, max(version)", "GROUP BY key")
         latest = self._count(
             "payments",
@@ -371,7 +371,7 @@ class World:
             "WHERE event_id NOT IN (SELECT event_id FROM public.outbox WHERE topic LIKE 'queue/%') GROUP BY key",
         )
         if limits != latest:
-            found.append(f"limits are {sorted(limits - latest)}, and ought to be {sorted(latest - limits)}")
+            found.append(f"limits are {sorted(limits - latest)}, expected {sorted(latest - limits)}")
         entries = self.entries()
         published = Counter(fields["id"] for fields in entries)
         recorded = Counter(
@@ -379,7 +379,7 @@ class World:
         )
         if whole and published != recorded:
             lost, twice = recorded - published, published - recorded
-            found.append(f"{lost.total()} events are missing in the stream, and {twice.total()} too many are there")
+            found.append(f"{lost.total()} events are missing from the stream, and {twice.total()} are unexpected")
         for kind in ("paid", "limited"):
             for key, versions in version_order([fields for fields in entries if fields["type"] == kind]).items():
                 if versions != sorted(versions):
@@ -387,15 +387,15 @@ class World:
         return found
 
     def _count(self, table: str, columns: str = "event_id::text, key, version", more: str = "") -> Counter[Any]:
-        return Counter(self.db.execute(f"SELECT {columns} FROM public.{table} {more}").fetchall())  # noqa: S608 - all of it is ours
+        return Counter(self.db.execute(f"SELECT {columns} FROM public.{table} {more}").fetchall())  # noqa: S608 - constant arguments
 
 
-def _shown(some: Counter[tuple[str, str, int]]) -> str:
+def _describe(some: Counter[tuple[str, str, int]]) -> str:
     return ", ".join(f"{key} version {version} ({times})" for (_, key, version), times in sorted(some.items())[:5])
 
 
-class _RelayUntilQuiet(Relay):
-    """The relay as it runs, which stops when a round did nothing."""
+class _RelayUntilIdle(Relay):
+    """A relay that stops after an idle iteration."""
 
     def run_once(self) -> Counts:
         counts = super().run_once()
@@ -404,8 +404,8 @@ class _RelayUntilQuiet(Relay):
         return counts
 
 
-class _WorkerUntilQuiet(Worker):
-    """A consumer's process as it runs, which stops when two rounds did nothing: one looks at what is new, one at what is left."""
+class _WorkerUntilIdle(Worker):
+    """A worker that stops after two idle iterations: one reads new deliveries, the other reclaims and retries."""
 
     _quiet = 0
 

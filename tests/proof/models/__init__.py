@@ -1,1 +1,1 @@
-"""Random steps against real servers, compared with a model: see `promises`."""
+"""Random operations on real servers, compared with the reference model in `promises`."""

@@ -1,4 +1,4 @@
-"""Deliveries in any order to workers that fail, freeze and die: compared with `promises.Effects`."""
+"""Deliver events in any order to workers that fail, freeze and crash; compare with `promises.Effects`."""
 
 from __future__ import annotations
 
@@ -15,40 +15,42 @@ from hypothesis.stateful import invariant, precondition, rule
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Execute, Order, Reject, Retry, worker
+from consumer import Consumer, Envelope, Execute, Order, Reject, Retry
 from consumer.ledger import Ledger, Operations, Selection
 from consumer.operations import dead_letters
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
+from consumer.worker import fetcher, groups, limits, maintenance, progress, reclaim, retries, subscription
+from outbox import scheduler
 from outbox.envelope import uuid7
-from tests.proof.models.place import Clock, Place
 from tests.proof.models.promises import Delivery, Effects
-from tests.proof.models.running import Mixed, one_of
-from tests.proof.models.stepped import Fate, SteppedWorker
+from tests.proof.models.running import FaultMachine, one_of
+from tests.proof.models.sandbox import Clock, Sandbox
+from tests.proof.models.stepped import Resumption, SteppedWorker
 from tests.support.wal import wal_writer_suspended
 
-#: By type. There is no handler of "new" in the version that was deployed first.
+#: Ordering by event type. The initially deployed consumer has no handler for "new".
 ORDERS = {"paid": "any", "counted": "any", "moved": "latest", "step": "next", "new": "any"}
 #: The second connects through PgBouncer, if that is installed.
 WORKERS = ("direct", "pooled")
 STREAM, GROUP = "wallets", "ledger"
 EFFECT = text("INSERT INTO effects (type, key, version, record) VALUES (:type, :key, :version, :record)")
 
-#: What is wrong with a handler: it raises anything, or says that it will never do.
+#: A handler raises either a retryable error or `Reject`.
 Bug = Literal["fails", "rejects"]
 
 
-class ConsumerMachine(Mixed):
-    """Each rule is something that happens; what is promised is looked at after each."""
+class ConsumerMachine(FaultMachine):
+    """Consumer operations and faults. The guarantees are checked after each rule."""
 
-    WORK = ("deliver", "round", "worker_goes_on", "time_passes")
-    place: ClassVar[Place]
+    WORK = ("deliver", "iterate", "worker_resumes", "time_passes")
+    sandbox: ClassVar[Sandbox]
     #: Commits lost in crashes before a barrier, over all examples, by "direct" or "pooled" connection.
     lost_commits: ClassVar[Counter[str]] = Counter()
 
     @staticmethod
     def prepare(database_url: str) -> None:
-        """What each example begins with: a table of effects that forbids nothing."""
+        """Create the initial state, including an effects table that allows duplicates."""
         with psycopg.connect(database_url, autocommit=True) as connection:
             connection.execute(
                 "CREATE TABLE effects (id serial PRIMARY KEY, type text, key text, version bigint, record int)"
@@ -59,24 +61,24 @@ class ConsumerMachine(Mixed):
         super().__init__()
         self.clock = Clock()
         self._stack = ExitStack()
-        # Upkeep is due when an hour has passed, not at every other step.
-        self._stack.enter_context(
-            mock.patch.multiple(worker, time=self.clock, _PARTITION_SECONDS=3600.0, _NAMES_SECONDS=3600.0)
-        )
+        for module in (scheduler, fetcher, groups, limits, maintenance, progress, reclaim, retries, subscription):
+            self._stack.enter_context(mock.patch.object(module, "time", self.clock))
+        # With the default intervals, maintenance would run at almost every step.
+        self._stack.enter_context(mock.patch.multiple(maintenance, _PARTITION_SECONDS=3600.0, _NAMES_SECONDS=3600.0))
         self._stack.enter_context(mock.patch.object(runner, "_FLUSH_SECONDS", math.inf))
-        self.place.begin()
-        self.db = self.place.connect()
+        self.sandbox.begin()
+        self.db = self.sandbox.connect()
         self.db.execute("CHECKPOINT")  # shortens crash recovery
-        self._stack.enter_context(wal_writer_suspended(self.place.postgres))
+        self._stack.enter_context(wal_writer_suspended(self.sandbox.postgres))
         self.model = Effects(ORDERS)
         self.entries: dict[Delivery, dict[str, Any]] = {}
         self.bugs: dict[Delivery, Bug] = {}
         self.workers = {name: self._worker(name, deployed=False) for name in WORKERS}
-        self.resting = True
+        self.idle = True
 
     def teardown(self) -> None:
         try:
-            self.everything_rests()
+            self.drain_and_check()
         finally:
             for each in self.workers.values():
                 each.kill()
@@ -86,13 +88,13 @@ class ConsumerMachine(Mixed):
     # --- the consumer
 
     def _worker(self, name: str, deployed: bool) -> SteppedWorker:
-        url = (name == "pooled" and self.place.pooled_url) or self.place.database_url
-        settings = ConsumerSettings(database_url=url, redis_url=self.place.redis_url, batch_size=5)
+        url = (name == "pooled" and self.sandbox.pooled_url) or self.sandbox.database_url
+        settings = ConsumerSettings(database_url=url, redis_url=self.sandbox.redis_url, batch_size=5)
         return SteppedWorker(settings, lambda reach: self._consumer(reach, deployed))
 
     def _consumer(self, reach: Callable[[str], None], deployed: bool) -> Consumer:
-        """Its handlers are of all kinds; they fail only after they have done something."""
-        made = Consumer(GROUP, topics=[STREAM], retry=Retry(attempts=2, first_seconds=60, longest_seconds=60))
+        """Build a consumer with every kind of handler. Handlers that write do so before failing."""
+        created = Consumer(GROUP, topics=[STREAM], retry=Retry(attempts=2, first_seconds=60, longest_seconds=60))
 
         def end(*events: Envelope) -> None:
             reach("in a handler")
@@ -104,12 +106,12 @@ class ConsumerMachine(Mixed):
         def effect(event: Envelope) -> dict[str, Any]:
             return {"type": event.type, "key": event.key, "version": event.version, "record": event.payload}
 
-        @made.on("paid")
+        @created.on("paid")
         def paid(event: Envelope, session: Session) -> Any:
             end(event)
             return Execute(EFFECT, effect(event))
 
-        @made.on_batch("counted")
+        @created.on_batch("counted")
         def counted(events: list[Envelope], session: Session) -> None:
             session.execute(EFFECT, [effect(event) for event in events])
             end(*events)
@@ -118,13 +120,13 @@ class ConsumerMachine(Mixed):
             session.execute(EFFECT, effect(event))
             end(event)
 
-        made.on("moved", order=Order.LATEST)(change)
-        made.on("step", order=Order.NEXT)(change)
+        created.on("moved", order=Order.LATEST)(change)
+        created.on("step", order=Order.NEXT)(change)
         if deployed:
-            made.on("new")(change)
-        return made
+            created.on("new")(change)
+        return created
 
-    # --- what is delivered
+    # --- deliveries
 
     @rule(
         type=st.sampled_from(list(ORDERS)),
@@ -134,7 +136,7 @@ class ConsumerMachine(Mixed):
         bug=st.sampled_from([None, None, None, "fails", "rejects"]),
     )
     def deliver(self, type: str, key: str, version: int, record: int, bug: Bug | None) -> None:
-        """An event, for the first time or again; its handler may have a bug that only this one meets."""
+        """Deliver or redeliver an event, optionally one that triggers a bug in its handler."""
         event = Delivery(type, key, version, record)
         if event not in self.entries:
             event_id = str(uuid7())
@@ -142,22 +144,22 @@ class ConsumerMachine(Mixed):
             if bug:
                 self.bugs[event] = bug
         self.model.deliver(event)
-        self.place.redis.xadd(f"{{{STREAM}}}", self.entries[event])
-        self.resting = False
+        self.sandbox.redis.xadd(f"{{{STREAM}}}", self.entries[event])
+        self.idle = False
 
     @rule(fields=st.sampled_from([{"data": "x"}, {"id": "1", "type": "paid", "data": "{}"}, {"\0": "\0"}]))
     def deliver_garbage(self, fields: dict[str, str]) -> None:
-        self.place.redis.xadd(f"{{{STREAM}}}", fields)
-        self.resting = False
+        self.sandbox.redis.xadd(f"{{{STREAM}}}", fields)
+        self.idle = False
 
     @precondition(lambda self: self.entries)
     @rule()
     def redis_loses_everything(self) -> None:
-        """And the relay publishes all of it again."""
-        self.place.redis.flushall()
+        """Flush Redis and republish every event, as the relay would."""
+        self.sandbox.redis.flushall()
         for fields in self.entries.values():
-            self.place.redis.xadd(f"{{{STREAM}}}", fields)
-        self.resting = False
+            self.sandbox.redis.xadd(f"{{{STREAM}}}", fields)
+        self.idle = False
 
     # --- the workers
 
@@ -169,26 +171,26 @@ class ConsumerMachine(Mixed):
 
     @precondition(lambda self: self._running())
     @rule(name=one_of(lambda self: self._running()))
-    def round(self, name: str) -> None:
-        self.workers[name].round()
+    def iterate(self, name: str) -> None:
+        self.workers[name].iterate()
 
     @precondition(lambda self: self._running())
     @rule(name=one_of(lambda self: self._running()), at=st.sampled_from(SteppedWorker.POINTS))
     def worker_is_frozen(self, name: str, at: str) -> None:
-        """In the middle of a round, if it gets that far."""
-        self.workers[name].round(at)
+        """Suspend the worker at `at`, if its iteration reaches that point."""
+        self.workers[name].iterate(at)
 
     @precondition(lambda self: self._stopped())
-    @rule(name=one_of(lambda self: self._stopped()), fate=st.sampled_from(["goes on", "no answer"]))
-    def worker_goes_on(self, name: str, fate: Fate) -> None:
-        """Whoever took over what it has."""
-        self.workers[name].go_on(fate)
+    @rule(name=one_of(lambda self: self._stopped()), resumption=st.sampled_from(["resumes", "timeout"]))
+    def worker_resumes(self, name: str, resumption: Resumption) -> None:
+        """Resume a worker whose deliveries may have been reclaimed."""
+        self.workers[name].resume(resumption)
 
     @rule(name=st.sampled_from(WORKERS), at=st.sampled_from(SteppedWorker.POINTS), deployed=st.booleans())
     def worker_is_killed(self, name: str, at: str, deployed: bool) -> None:
-        """Where it stands, or when it gets there; another one takes its place, perhaps of the newer version."""
+        """Kill a worker where it is suspended, or at `at`, and replace it, optionally with the newer version."""
         if not self.workers[name].stopped:
-            self.workers[name].round(at)
+            self.workers[name].iterate(at)
         self._replace(name, deployed)
 
     @rule(name=st.sampled_from(WORKERS), at=st.sampled_from(["before barrier", *SteppedWorker.POINTS]))
@@ -198,13 +200,13 @@ class ConsumerMachine(Mixed):
         if not chosen.stopped:
             for _ in range(3):  # an event that arrives alone commits durably
                 self.deliver("paid", "k3", len(self.entries) + 1, 1, None)
-            chosen.round(at)
+            chosen.iterate(at)
             before_barrier = chosen.stopped and at == "before barrier"
         self.db.close()
-        lost = self.place.crash()
-        self.lost_commits[name if self.place.pooled_url else "direct"] += lost if before_barrier else 0
-        self.db = self.place.connect()
-        self._stack.enter_context(wal_writer_suspended(self.place.postgres))
+        lost = self.sandbox.crash()
+        self.lost_commits[name if self.sandbox.pooled_url else "direct"] += lost if before_barrier else 0
+        self.db = self.sandbox.connect()
+        self._stack.enter_context(wal_writer_suspended(self.sandbox.postgres))
 
     def _replace(self, name: str, deployed: bool) -> None:
         self.workers[name].kill()
@@ -212,7 +214,7 @@ class ConsumerMachine(Mixed):
 
     @rule(seconds=st.sampled_from([100, 4000]))
     def time_passes(self, seconds: int) -> None:
-        """For workers, for Redis and for PostgreSQL; what another transaction holds gets no older."""
+        """Advance time for the workers, Redis and PostgreSQL. Locked rows are skipped."""
         self.clock.now += seconds
         self.db.execute(
             "UPDATE message_failures SET next_attempt_at = next_attempt_at - %(past)s * interval '1 second', "
@@ -223,17 +225,17 @@ class ConsumerMachine(Mixed):
         key = f"{{{STREAM}}}"
         for entry in self._pending():
             idle = entry["time_since_delivered"] + 1000 * seconds
-            self.place.redis.xclaim(key, GROUP, entry["consumer"], 0, [entry["message_id"]], idle=idle, justid=True)
+            self.sandbox.redis.xclaim(key, GROUP, entry["consumer"], 0, [entry["message_id"]], idle=idle, justid=True)
 
     def _pending(self) -> list[dict[str, Any]]:
-        groups = self.place.redis.xinfo_groups(f"{{{STREAM}}}") if self.place.redis.exists(f"{{{STREAM}}}") else []
-        return self.place.redis.xpending_range(f"{{{STREAM}}}", GROUP, "-", "+", 1000) if groups else []
+        groups = self.sandbox.redis.xinfo_groups(f"{{{STREAM}}}") if self.sandbox.redis.exists(f"{{{STREAM}}}") else []
+        return self.sandbox.redis.xpending_range(f"{{{STREAM}}}", GROUP, "-", "+", 1000) if groups else []
 
-    # --- people
+    # --- operator actions
 
     @precondition(lambda self: self.bugs)
     @rule()
-    def bugs_are_mended(self) -> None:
+    def bugs_are_fixed(self) -> None:
         self.bugs.clear()
 
     @rule()
@@ -242,49 +244,49 @@ class ConsumerMachine(Mixed):
         for _ in dead_letters.requeue(self.db, operations, dead_letters.choose(self.db, operations, Selection())):
             pass
 
-    # --- what is promised
+    # --- guarantees
 
     def effects(self) -> list[Delivery]:
         return [Delivery(*row) for row in self.db.execute("SELECT type, key, version, record FROM effects ORDER BY id")]
 
     @invariant()
-    def effects_are_right(self) -> None:
+    def effects_match_model(self) -> None:
         self.model.check_effects(self.effects())
 
-    @precondition(lambda self: not self.resting)
+    @precondition(lambda self: not self.idle)
     @rule()
-    def everything_rests(self) -> None:
-        """Workers go on until nothing is left to do; then everything is mended, and they do the rest."""
+    def drain_and_check(self) -> None:
+        """Drain the work and check for losses; then fix the bugs, requeue dead letters and check completion."""
         for name in self._stopped():
-            self.workers[name].go_on()
+            self.workers[name].resume()
         self._settle()
         rows = self.db.execute(
             "SELECT event_id::text FROM message_failures WHERE event_id IS NOT NULL "
             "UNION ALL SELECT event_id::text FROM dead_letters WHERE event_id IS NOT NULL"
         )
         events = {fields["id"]: event for event, fields in self.entries.items()}
-        aside = [events[event_id] for (event_id,) in rows]
-        self.model.check_aside(self.effects(), aside)
+        failed = [events[event_id] for (event_id,) in rows]
+        self.model.check_none_lost(self.effects(), failed)
         self.bugs.clear()
         for name in WORKERS:
             self._replace(name, deployed=True)
         self._settle()
-        for _ in range(6):  # steps wait for those before them, which may be requeued after them
+        for _ in range(6):  # a version may be requeued before its predecessor
             if not self.db.execute("SELECT 1 FROM dead_letters WHERE event_id IS NOT NULL").fetchone():
                 break
             self.dead_letters_are_requeued()
             self._settle()
         self.model.check_all_done(self.effects())
-        self.resting = True
+        self.idle = True
 
     def _settle(self) -> None:
         quiet = 0
         for _ in range(200):
             self.time_passes(100)
-            counts = [each.round() for each in self.workers.values()]
-            self.effects_are_right()
+            counts = [each.iterate() for each in self.workers.values()]
+            self.effects_match_model()
             quiet = 0 if any(found is None or found for found in counts) else quiet + 1
             if quiet == 2:
                 break
-        assert quiet == 2, f"no end of it: {counts}"
+        assert quiet == 2, f"did not become idle: {counts}"
         assert not self._pending(), f"never acknowledged: {self._pending()}"

@@ -1,8 +1,7 @@
-"""What is promised, as a program that keeps everything in lists: no database, no Redis, no relay, no failures.
+"""The reference model: an in-memory specification of the guarantees.
 
-`make models` does the same things to this and to the real servers, thousands of times in random order, with everything going wrong
-that can, and compares. So this is the specification: `Outbox` of what reaches the streams, `Effects` of what consumers make of it. The
-promises are the functions that begin with `check`.
+`make models` applies the same random operations to this model and to real servers under faults, and compares them.
+`Outbox` specifies stream contents and `Effects` specifies handler effects. Each `check_*` method states guarantees.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An event; `key` is what it is about, and `stream` where it is published."""
+    """An event about the entity `key`, published to `stream`."""
 
     id: str
     stream: str
@@ -22,25 +21,25 @@ class Event:
 
 
 class Outbox:
-    """Events that services record, and what may be seen of them in streams.
+    """Recorded events and the stream contents that they permit.
 
     Args:
-        most: events that wait in a stream for consumers, at most; the others wait in the outbox.
+        max_backlog: Maximum unacknowledged events per stream. Further events must stay in the outbox.
 
     Attributes:
-        committed: in the order of their commits.
-        open: by writer, what its transaction has recorded so far.
-        taken_back: committed once, but PostgreSQL itself was restored to an earlier state. They may have been published before.
+        committed: Events in commit order.
+        open: Uncommitted events by writer.
+        lost_in_restore: IDs of committed events lost in a PostgreSQL restore. They may have been published.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_backlog: int) -> None:
+        self._max_backlog = max_backlog
         self.committed: list[Event] = []
         self.open: dict[str, list[Event]] = {}
-        self.taken_back: set[str] = set()
+        self.lost_in_restore: set[str] = set()
         self._savepoints: dict[str, list[int]] = {}
 
-    # --- what services do
+    # --- producer operations
 
     def record(self, writer: str, events: Sequence[Event]) -> None:
         self.open.setdefault(writer, []).extend(events)
@@ -63,31 +62,31 @@ class Outbox:
         self._savepoints.pop(writer, None)
 
     def restore(self, events: int) -> None:
-        """PostgreSQL has only the first `events` commits, and no open transaction."""
-        self.taken_back |= {event.id for event in self.committed[events:]}
+        """Keep only the first `events` committed events, and abort open transactions."""
+        self.lost_in_restore |= {event.id for event in self.committed[events:]}
         del self.committed[events:]
         self.open, self._savepoints = {}, {}
 
-    # --- what is promised
+    # --- guarantees
 
     def check_stream(self, stream: str, ids: Sequence[str], done: Collection[str], repeated: bool) -> None:
-        """What holds of a stream at every moment, whatever is broken just then.
+        """Check the stream invariants, which hold during any fault.
 
         Args:
-            ids: of its entries, in their order.
-            done: what every consumer of the stream has acknowledged, or a stranger has deleted there.
-            repeated: Redis, PostgreSQL or a stranger took something away that was published, so that it came again.
+            ids: Event IDs in stream order.
+            done: Events that every group has acknowledged or that were deleted externally.
+            repeated: Whether data loss may have caused republishing.
         """
-        known = {event.id for event in self.committed} | self.taken_back
+        known = {event.id for event in self.committed} | self.lost_in_restore
         assert set(ids) <= known, f"{stream} has events that are not committed: {set(ids) - known}"
 
         twice = [event_id for event_id, times in Counter(ids).items() if times > 1]
         assert repeated or not twice, f"{stream} has events twice: {twice}"
 
         waiting = len(set(ids) - set(done))
-        assert repeated or waiting <= self._most, f"{waiting} events wait in {stream}, and not in the outbox"
+        assert repeated or waiting <= self._max_backlog, f"{stream} exceeds its backlog limit: {waiting} events"
 
-        # No event comes before those of its key that were committed before it.
+        # The events of a key appear in commit order.
         places = {event_id: place for place, event_id in reversed(list(enumerate(ids)))}
         before: dict[str, Event] = {}
         for event in self.committed:
@@ -98,27 +97,27 @@ class Outbox:
                 before[event.key] = event
 
     def check_batch(self, before: Sequence[str], now: Sequence[str], done: Collection[str]) -> None:
-        """A batch, once sealed, is the same whenever it is read: but for what was dropped, since everybody had acknowledged it."""
+        """A sealed batch never changes, except that fully acknowledged events may be purged."""
         left = [event_id for event_id in before if event_id in now or event_id not in done]
         assert list(now) == left, f"a sealed batch was {before} and is {now}"
 
     def check_outbox(self, ids: Sequence[str], done: Collection[str]) -> None:
-        """What holds of the table at every moment: only what everybody has acknowledged is ever dropped."""
+        """Only events that every group has acknowledged are purged from the outbox."""
         missing = {event.id for event in self.committed} - set(ids) - set(done)
-        assert not missing, f"the outbox has dropped events that somebody needs: {missing}"
+        assert not missing, f"the outbox has dropped unacknowledged events: {missing}"
 
     def check_received(self, group: str, ids: Collection[str]) -> None:
-        """What holds when all is quiet: every consumer has got every committed event of its streams."""
+        """Once the system is idle, every group has received every committed event."""
         missing = [event for event in self.committed if event.id not in ids]
-        assert not missing, f"{group} never got {missing}"
+        assert not missing, f"{group} never received {missing}"
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Delivery:
-    """An event as a consumer gets it; the same one may come any number of times, early, late and in any order.
+    """An event that may be delivered any number of times and in any order.
 
     Attributes:
-        record: a service may have recorded a version twice. Two events are two events; but the second is not newer.
+        record: Distinguishes separate events that have the same version.
     """
 
     type: str
@@ -128,10 +127,10 @@ class Delivery:
 
 
 class Effects:
-    """Events that are delivered to a consumer, and what its handlers may have done to the database.
+    """Delivered events and the handler effects that they permit.
 
     Attributes:
-        orders: by type, what its handler asks for: "any", "latest" or "next" (`consumer.Order`).
+        orders: The `consumer.Order` of each type: "any", "latest" or "next".
     """
 
     def __init__(self, orders: dict[str, str]) -> None:
@@ -141,52 +140,49 @@ class Effects:
     def deliver(self, delivery: Delivery) -> None:
         self.delivered.add(delivery)
 
-    # --- what is promised
+    # --- guarantees
 
     def check_effects(self, effects: Sequence[Delivery]) -> None:
-        """What holds at every moment, whoever fails, dies or comes back just then.
-
-        Args:
-            effects: the event of each effect, in the order in which they happened.
-        """
-        strangers = set(effects) - self.delivered
-        assert not strangers, f"there are effects of what never came: {strangers}"
+        """Check the invariants that hold during any fault. `effects` lists the applied events in order."""
+        unexpected = set(effects) - self.delivered
+        assert not unexpected, f"effects of undelivered events: {unexpected}"
 
         twice = [event for event, times in Counter(effects).items() if times > 1]
-        assert not twice, f"these took effect twice: {twice}"
+        assert not twice, f"applied twice: {twice}"
 
         for (kind, key), versions in _versions(effects).items():
             if self.orders[kind] == "latest":
-                assert versions == sorted(set(versions)), f"{kind} of {key}: what was not newer was applied: {versions}"
+                assert versions == sorted(set(versions)), f"{kind} of {key}: a stale version was applied: {versions}"
             if self.orders[kind] == "next":
                 assert versions == list(range(1, len(versions) + 1)), f"{kind} of {key}: a step is missing: {versions}"
 
-    def check_aside(self, effects: Sequence[Delivery], aside: Sequence[Delivery]) -> None:
-        """What holds when all is quiet: nothing is lost. What is not done waits or is a dead letter, once, unless that
-        version or a newer one was done."""
-        assert len(aside) == len(set(aside)), f"put aside twice: {aside}"
-        assert not set(effects) & set(aside), f"done, and put aside as well: {set(effects) & set(aside)}"
+    def check_none_lost(self, effects: Sequence[Delivery], failed: Sequence[Delivery]) -> None:
+        """Once the system is idle, each event is applied, stale, or stored exactly once as a retry or dead letter."""
+        assert len(failed) == len(set(failed)), f"stored as failed twice: {failed}"
+        assert not set(effects) & set(failed), f"both applied and failed: {set(effects) & set(failed)}"
         newest = {name: max(versions) for name, versions in _versions(effects).items()}
-        for event in self.delivered - set(effects) - set(aside):
+        for event in self.delivered - set(effects) - set(failed):
             stale = self.orders[event.type] != "any" and event.version <= newest.get((event.type, event.key), 0)
             assert stale, f"{event} is lost"
 
     def check_all_done(self, effects: Sequence[Delivery]) -> None:
-        """What holds when all handlers are mended and all dead letters requeued: everything is done."""
+        """After the handlers are fixed and dead letters requeued, every applicable event is applied."""
         done = _versions(effects)
-        for (kind, key), came in _versions(sorted(self.delivered)).items():
+        for (kind, key), received in _versions(sorted(self.delivered)).items():
             versions = done.get((kind, key), [])
             if self.orders[kind] == "latest":
-                assert versions[-1:] == came[-1:], f"{kind} of {key}: the newest is {came[-1]}, and not in {versions}"
+                assert versions[-1:] == received[-1:], (
+                    f"{kind} of {key}: version {received[-1]} is missing from {versions}"
+                )
             elif self.orders[kind] == "next":
-                steps = next(n for n in range(len(came) + 1) if n + 1 not in came)
-                assert len(versions) == steps, f"{kind} of {key}: {steps} steps came, {versions} are done"
+                steps = next(n for n in range(len(received) + 1) if n + 1 not in received)
+                assert len(versions) == steps, f"{kind} of {key}: expected {steps} versions, applied {versions}"
             else:
-                assert sorted(versions) == came, f"{kind} of {key}: {came} came, {versions} are done"
+                assert sorted(versions) == received, f"{kind} of {key}: delivered {received}, applied {versions}"
 
 
 def _versions(events: Sequence[Delivery]) -> dict[tuple[str, str], list[int]]:
-    """By type and key, in their order."""
+    """Group versions by type and key, preserving order."""
     found: dict[tuple[str, str], list[int]] = {}
     for event in events:
         found.setdefault((event.type, event.key), []).append(event.version)

@@ -1,4 +1,4 @@
-"""Producers, relays and readers in any order, with everything going wrong in between: compared with `promises.Outbox`."""
+"""Interleave producers, relays, readers and faults; compare with `promises.Outbox`."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 
 from outbox import Event as Recorded
-from outbox import record, relay
+from outbox import record, scheduler
 from outbox.envelope import ROW
 from outbox.errors import StaleRelay
 from outbox.operations import new_epoch
-from outbox.postgres import partitions
-from outbox.relay import streams
+from outbox.postgres import partition_log, partitions
+from outbox.relay import catch_up, context, failures, inspection, loop, publisher
 from outbox.settings import RelaySettings
 from outbox.store import Store
 from outbox.transport import stream_of, streams_of, topic_of
-from tests.proof.models.place import Clock, Place
 from tests.proof.models.promises import Event, Outbox
-from tests.proof.models.running import Mixed, one_of
-from tests.proof.models.stepped import Fate, SteppedRelay
+from tests.proof.models.running import FaultMachine, one_of
+from tests.proof.models.sandbox import Clock, Sandbox
+from tests.proof.models.stepped import Resumption, SteppedRelay
 
 LANES = {"payments": 1, "orders": 2}
 STREAMS = [stream for topic, lanes in LANES.items() for stream in streams_of(topic, lanes)]
@@ -36,16 +36,16 @@ writers, keys, topics = (st.sampled_from(names) for names in (["ann", "bob", "ev
 some_stream, some_group, some_relay = map(st.sampled_from, (STREAMS, GROUPS, RELAYS))
 
 
-class RelayMachine(Mixed):
-    """Each rule is something that happens; what is promised is looked at after each."""
+class RelayMachine(FaultMachine):
+    """Relay operations and faults. The guarantees are checked after each rule."""
 
-    WORK = ("record", "transaction", "round", "relay_goes_on", "read", "time_passes")
-    PAIRS = (("postgres_is_copied", "postgres_goes_back"), ("redis_is_saved", "redis_goes_back"))
-    place: ClassVar[Place]
+    WORK = ("record", "transaction", "iterate", "relay_resumes", "read", "time_passes")
+    PAIRS = (("postgres_is_copied", "postgres_is_restored"), ("redis_is_saved", "redis_is_restored"))
+    sandbox: ClassVar[Sandbox]
 
     @staticmethod
     def prepare(database_url: str) -> None:
-        """What each example begins with: business rows, and streams with two groups each."""
+        """Create the initial state: business rows, and two groups per stream."""
         with psycopg.connect(database_url, autocommit=True) as connection:
             connection.execute("CREATE TABLE wallets (key text PRIMARY KEY, version bigint NOT NULL)")
             connection.execute("INSERT INTO wallets VALUES ('k1', 0), ('k2', 0), ('k3', 0)")
@@ -59,36 +59,43 @@ class RelayMachine(Mixed):
     def __init__(self) -> None:
         super().__init__()
         self.clock = Clock()
-        self._patches = [mock.patch.object(module, "time", self.clock) for module in (relay, streams, partitions)]
+        modules = (scheduler, catch_up, context, failures, inspection, loop, publisher, partition_log, partitions)
+        self._patches = [mock.patch.object(module, "time", self.clock) for module in modules]
         for patch in self._patches:
             patch.start()
-        self.place.begin()
-        self.model = Outbox(most=LIMIT + 3 * BATCH)  # as the setting says
-        self.db = self.place.connect()
+        self.sandbox.begin()
+        self.model = Outbox(max_backlog=LIMIT + 3 * BATCH)  # the documented overshoot of max_stream_length
+        self.db = self.sandbox.connect()
         self.sessions: dict[str, psycopg.Connection[Any]] = {}
         self.relays = {name: self._relay() for name in RELAYS}
         self.received: dict[str, set[str]] = {group: set() for group in GROUPS}
-        self.repeated: set[str] = set()  # streams
-        self.deleted: set[str] = set()  # entries' events
-        self.sealed: dict[tuple[str, str], list[str]] = {}  # by token of the batch and topic, its events
-        self.newest: dict[str, int] = {}  # by stream, the last batch among them
+        self.repeated: set[str] = set()  # streams that may contain duplicates
+        self.deleted: set[str] = set()  # IDs of externally deleted events
+        self.sealed: dict[tuple[str, str], list[str]] = {}  # event IDs by batch token and topic
+        self.newest: dict[str, int] = {}  # last batch in `sealed`, by stream
         self.saved: tuple[dict[bytes, bytes], set[str]] | None = None
         self.copied: int | None = None
         self.restored = False
-        self.resting = True
+        self.idle = True
 
     def _settings(self) -> RelaySettings:
         return RelaySettings(
-            database_url=self.place.database_url, redis_url=self.place.redis_url, lanes=LANES,
-            batch_rows=BATCH, max_stream_length=LIMIT, stream_keep_seconds=0, retention_seconds=60, partition_rows=PARTITION_ROWS,
-        )  # fmt: skip
+            database_url=self.sandbox.database_url,
+            redis_url=self.sandbox.redis_url,
+            lanes=LANES,
+            batch_rows=BATCH,
+            max_stream_length=LIMIT,
+            stream_keep_seconds=0,
+            retention_seconds=60,
+            partition_rows=PARTITION_ROWS,
+        )
 
     def _relay(self) -> SteppedRelay:
         return SteppedRelay(self._settings())
 
     def teardown(self) -> None:
         try:
-            self.everything_rests()
+            self.drain_and_check()
         finally:
             for each in self.relays.values():
                 each.kill()
@@ -101,9 +108,9 @@ class RelayMachine(Mixed):
 
     @rule(writer=writers, key=keys, topic=topics, number=st.integers(1, 5), commits=st.booleans())
     def record(self, writer: str, key: str, topic: str, number: int, commits: bool) -> None:
-        """Change the business row, which others then wait for, and record events about it."""
+        """Update and lock the business row, then record events about it."""
         writer = next((name for name, events in self.model.open.items() if any(e.key == key for e in events)), writer)
-        session = self.sessions.get(writer) or self.sessions.setdefault(writer, self.place.connect())
+        session = self.sessions.get(writer) or self.sessions.setdefault(writer, self.sandbox.connect())
         if writer not in self.model.open:
             session.execute("BEGIN")
         row = session.execute(
@@ -117,27 +124,27 @@ class RelayMachine(Mixed):
         record(session, *events)
         stream = stream_of(topic, key, LANES[topic])
         self.model.record(writer, [Event(str(event.id), stream, key) for event in events])
-        self.resting = False
+        self.idle = False
         if commits:
             self.transaction(writer, "commits")
 
     @precondition(lambda self: self.model.open)
     @rule(
         writer=one_of(lambda self: self.model.open),
-        does=st.sampled_from(["commits", "rolls back", "sets a savepoint", "goes back to it"]),
+        does=st.sampled_from(["commits", "rolls back", "sets a savepoint", "rolls back to the savepoint"]),
     )
     def transaction(self, writer: str, does: str) -> None:
         statements = {
             "commits": ("COMMIT", self.model.commit),
             "rolls back": ("ROLLBACK", self.model.roll_back),
             "sets a savepoint": ("SAVEPOINT here", self.model.savepoint),
-            "goes back to it": ("ROLLBACK TO SAVEPOINT here", self.model.back_to_savepoint),
+            "rolls back to the savepoint": ("ROLLBACK TO SAVEPOINT here", self.model.back_to_savepoint),
         }
-        if does == "goes back to it" and not self.model.has_savepoint(writer):
+        if does == "rolls back to the savepoint" and not self.model.has_savepoint(writer):
             does = "rolls back"
-        statement, tell = statements[does]
+        statement, update_model = statements[does]
         self.sessions[writer].execute(statement)
-        tell(writer)
+        update_model(writer)
 
     # --- relays publish them
 
@@ -149,33 +156,33 @@ class RelayMachine(Mixed):
 
     @precondition(lambda self: self._running())
     @rule(name=one_of(lambda self: self._running()))
-    def round(self, name: str) -> None:
-        self.relays[name].round()
+    def iterate(self, name: str) -> None:
+        self.relays[name].iterate()
         self._read_batches(self.newest)
 
     @precondition(lambda self: self._running())
     @rule(name=one_of(lambda self: self._running()), at=st.sampled_from(SteppedRelay.POINTS))
     def relay_is_frozen(self, name: str, at: str) -> None:
-        """In the middle of a round, if it gets that far."""
-        self.relays[name].round(at)
+        """Suspend the relay at `at`, if its iteration reaches that point."""
+        self.relays[name].iterate(at)
 
     @precondition(lambda self: self._stopped())
-    @rule(name=one_of(lambda self: self._stopped()), fate=st.sampled_from(["goes on", "no answer"]))
-    def relay_goes_on(self, name: str, fate: Fate) -> None:
-        """With all that it believed when it was frozen."""
-        self.relays[name].go_on(fate)
+    @rule(name=one_of(lambda self: self._stopped()), resumption=st.sampled_from(["resumes", "timeout"]))
+    def relay_resumes(self, name: str, resumption: Resumption) -> None:
+        """Resume a relay whose state may be stale."""
+        self.relays[name].resume(resumption)
 
     @rule(name=some_relay, at=st.sampled_from(SteppedRelay.POINTS))
     def relay_is_killed(self, name: str, at: str) -> None:
-        """Where it stands, or when it gets there; another one takes its place."""
+        """Kill a relay where it is suspended, or at `at`, and replace it."""
         if not self.relays[name].stopped:
-            self.relays[name].round(at)
+            self.relays[name].iterate(at)
         self.relays[name].kill()
         self.relays[name] = self._relay()
 
     @rule(seconds=st.sampled_from([1, 10, 100]), slow=st.sampled_from([0.0, 0.1]))
     def time_passes(self, seconds: int, slow: float) -> None:
-        """For relays, so that they look after what is due; on a slow machine every step of theirs takes long."""
+        """Advance the relays' clock. `slow` simulates an overloaded machine."""
         self.clock.now += seconds
         self.clock.slow = slow
 
@@ -183,24 +190,24 @@ class RelayMachine(Mixed):
 
     @rule(group=some_group, stream=some_stream, number=st.integers(1, 10), acknowledged=st.booleans())
     def read(self, group: str, stream: str, number: int, acknowledged: bool) -> None:
-        """What is new to the group; and perhaps acknowledge all that it has."""
+        """Read new entries, and optionally acknowledge all pending ones."""
         self._read(group, stream, ">", number)
         if acknowledged:
             entries = self._read(group, stream, "0", 1000)
             self.received[group] |= {fields[b"id"].decode() for _, fields in entries if fields}
             if entries:
-                self.place.redis.xack(f"{{{stream}}}", group, *(receipt for receipt, _ in entries))
+                self.sandbox.redis.xack(f"{{{stream}}}", group, *(receipt for receipt, _ in entries))
 
     def _read(self, group: str, stream: str, after: str, number: int) -> list[Any]:
         key = f"{{{stream}}}"
         try:
-            reply = self.place.redis.xreadgroup(group, "one", {key: after}, count=number)
+            reply = self.sandbox.redis.xreadgroup(group, "one", {key: after}, count=number)
         except redis.ResponseError:  # NOGROUP
-            self.place.redis.xgroup_create(key, group, id="0", mkstream=True)
-            reply = self.place.redis.xreadgroup(group, "one", {key: after}, count=number)
+            self.sandbox.redis.xgroup_create(key, group, id="0", mkstream=True)
+            reply = self.sandbox.redis.xreadgroup(group, "one", {key: after}, count=number)
         return [entry for _, entries in reply for entry in entries]
 
-    # --- Redis forgets
+    # --- Redis data loss
 
     @precondition(lambda self: self.model.committed)
     @rule(
@@ -210,8 +217,8 @@ class RelayMachine(Mixed):
         stream=some_stream,
     )
     def redis_loses(self, what: str, stream: str) -> None:
-        """It was flushed or restarted, evicted a key, or a stranger deleted something."""
-        server, key = self.place.redis, f"{{{stream}}}"
+        """Simulate a flush, restart, eviction or external deletion."""
+        server, key = self.sandbox.redis, f"{{{stream}}}"
         if what == "everything":
             server.flushall()
             self.repeated.clear()
@@ -223,8 +230,8 @@ class RelayMachine(Mixed):
             elif what == "its marker":
                 server.delete(f"{key}:relay")
             else:
-                look = server.xrevrange if what == "its last entry" else server.xrange
-                for receipt, fields in look(key, count=None if what == "its entries" else 1):
+                scan = server.xrevrange if what == "its last entry" else server.xrange
+                for receipt, fields in scan(key, count=None if what == "its entries" else 1):
                     server.xdel(key, receipt)
                     self.deleted |= {value.decode() for name, value in fields.items() if name == b"id"}
             self.repeated.add(stream)
@@ -232,41 +239,41 @@ class RelayMachine(Mixed):
     @precondition(lambda self: self.model.committed)
     @rule()
     def redis_is_saved(self) -> None:
-        self.saved = self.place.save_redis(), set(self.repeated)
+        self.saved = self.sandbox.save_redis(), set(self.repeated)
 
     @precondition(lambda self: self.saved)
     @rule()
-    def redis_goes_back(self) -> None:
-        """To what was saved: it crashed, or failed over to a replica that was behind."""
+    def redis_is_restored(self) -> None:
+        """Revert to the saved state, as after a crash or a failover to a lagging replica."""
         assert self.saved is not None
-        self.place.restore_redis(self.saved[0])
+        self.sandbox.restore_redis(self.saved[0])
         self.repeated = set(self.saved[1])
 
-    # --- PostgreSQL goes back
+    # --- PostgreSQL restores
 
     @precondition(lambda self: self.copied != len(self.model.committed))
     @rule()
     def postgres_is_copied(self) -> None:
-        """And restarted for it: transactions that are open end."""
+        """Back up the database, aborting open transactions."""
         self._disconnect()
-        self.place.copy_database()
-        self.db = self.place.connect()
+        self.sandbox.copy_database()
+        self.db = self.sandbox.connect()
         self.copied = len(self.model.committed)
         self.model.restore(self.copied)
 
     @precondition(lambda self: self.copied is not None and self.copied < len(self.model.committed))
     @rule()
-    def postgres_goes_back(self) -> None:
-        """To the copy, as by a restore to that point in time: on a new timeline."""
+    def postgres_is_restored(self) -> None:
+        """Simulate a point-in-time restore, which starts a new timeline."""
         assert self.copied is not None
         self._disconnect()
-        self.place.restore_database()
-        self.db = self.place.connect()
-        self.db.execute("UPDATE outbox_epoch SET timeline = timeline - 1")  # the new one is the server's
+        self.sandbox.restore_database()
+        self.db = self.sandbox.connect()
+        self.db.execute("UPDATE outbox_epoch SET timeline = timeline - 1")  # makes the server's timeline appear new
         self.model.restore(self.copied)
         self.restored = True
         self.repeated = set(STREAMS)
-        if self.saved:  # what was saved is of an earlier epoch now, and is published to again, too
+        if self.saved:  # the Redis snapshot is now from an earlier epoch, so restoring it causes republishing
             self.saved = self.saved[0], set(STREAMS)
         self.newest.clear()
 
@@ -275,26 +282,27 @@ class RelayMachine(Mixed):
             session.close()
         self.sessions.clear()
 
-    # --- the outbox gets old
+    # --- retention
 
     @precondition(lambda self: self.model.committed)
     @rule(positions=st.sampled_from([10, 1000]))
     def an_hour_passes(self, positions: int) -> None:
-        """In which so many positions were used by transactions that rolled back."""
+        """Age the outbox, and skip `positions` as rolled-back transactions would."""
         self.db.execute("UPDATE outbox SET created_at = created_at - interval '1 hour'")
         self.db.execute(
             "UPDATE outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '1 hour'"
         )
         self.db.execute(
-            "SELECT setval(pg_get_serial_sequence('outbox', 'position'), nextval(pg_get_serial_sequence('outbox', 'position')) + %s)",
+            "SELECT setval(pg_get_serial_sequence('outbox', 'position'), "
+            "nextval(pg_get_serial_sequence('outbox', 'position')) + %s)",
             (positions,),
         )
         self.clock.now += 3600
 
-    # --- what is promised
+    # --- guarantees
 
     def done(self) -> set[str]:
-        """What every group has acknowledged."""
+        """Return the IDs that every group has acknowledged."""
         return set.intersection(*self.received.values())
 
     def _read_batches(self, after: dict[str, int]) -> None:
@@ -308,28 +316,28 @@ class RelayMachine(Mixed):
                 self.newest[stream] = batch.seq
 
     @invariant()
-    def streams_are_right(self) -> None:
+    def streams_match_model(self) -> None:
         done = self.done() | self.deleted
         for stream in STREAMS:
-            ids = [fields[b"id"].decode() for _, fields in self.place.redis.xrange(f"{{{stream}}}")]
+            ids = [fields[b"id"].decode() for _, fields in self.sandbox.redis.xrange(f"{{{stream}}}")]
             self.model.check_stream(stream, ids, done, stream in self.repeated)
 
-    @precondition(lambda self: not self.resting)
+    @precondition(lambda self: not self.idle)
     @rule()
-    def everything_rests(self) -> None:
-        """Relays and readers go on until there is nothing left to do."""
+    def drain_and_check(self) -> None:
+        """Run relays and readers until idle, then check that no event was lost."""
         for writer in list(self.model.open):
             self.transaction(writer, "commits")
         for name in self._stopped():
-            self.relays[name].go_on()
+            self.relays[name].resume()
         self.clock.slow = 0.0
         quiet = 0
         for _ in range(100):
             self.clock.now += 60
-            counts = [each.round() for each in self.relays.values()]
-            self.streams_are_right()
+            counts = [each.iterate() for each in self.relays.values()]
+            self.streams_match_model()
             if self.restored and any(isinstance(each.error, StaleRelay) for each in self.relays.values()):
-                new_epoch(self._settings())  # as the error says, after the second restore from one backup
+                new_epoch(self._settings())  # required after a second restore from the same backup
             worked = any(c is None or c.sealed or c.repaired or c.behind or c.standing_by for c in counts)
             quiet = 0 if worked else quiet + 1
             if quiet == 3:
@@ -337,10 +345,10 @@ class RelayMachine(Mixed):
             for group in GROUPS:
                 for stream in STREAMS:
                     self.read(group, stream, 1000, True)
-        assert quiet == 3, f"no end of it: {counts}"
+        assert quiet == 3, f"did not become idle: {counts}"
         for group, received in self.received.items():
             self.model.check_received(group, received)
         self._read_batches({})
         rows = self.db.execute("SELECT event_id::text FROM outbox").fetchall()
         self.model.check_outbox([event_id for (event_id,) in rows], self.done())
-        self.resting = True
+        self.idle = True

@@ -1,4 +1,4 @@
-"""How Hypothesis is to look for a broken promise."""
+"""Hypothesis settings and rule selection for the state machines."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine
 STEPS = 50
 
 
-def chosen(examples: int) -> settings:
-    """Neither the time that a step takes nor what an earlier run has found counts: the seed says all."""
+def seeded_settings(examples: int) -> settings:
+    """Return settings under which a run depends only on its seed."""
     return settings(
         max_examples=examples,
         stateful_step_count=STEPS,
@@ -27,17 +27,18 @@ def chosen(examples: int) -> settings:
 
 
 def one_of(names: Callable[[Any], Iterable[str]]) -> st.SearchStrategy[str]:
-    """One of those that the machine has just now."""
+    """Draw from names that depend on the machine's current state."""
     return st.runner().flatmap(lambda machine: st.sampled_from(sorted(names(machine))))
 
 
-class Mixed(RuleBasedStateMachine):
-    """A machine that works most of the time, and meets a few kinds of trouble in each example: Hypothesis' own choice leaves out any rules,
-    also those without which nothing happens.
+class FaultMachine(RuleBasedStateMachine):
+    """A state machine that mostly does normal work, with a few kinds of fault per example.
+
+    By default Hypothesis disables arbitrary rules, including those needed for any progress.
 
     Attributes:
-        WORK: names of the rules that are work, one that is always possible first; all others are trouble.
-        PAIRS: names of rules that are nothing without each other.
+        WORK: Rules for normal work; the first must always be enabled. All other rules are faults.
+        PAIRS: Fault rules that are only useful together.
     """
 
     WORK: ClassVar[Sequence[str]]
@@ -46,21 +47,21 @@ class Mixed(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         every = {rule.function.__name__: rule for rule in self.rules}
-        alone = sorted(every.keys() - {*self.WORK, *chain(*self.PAIRS)})
-        troubles = [*self.PAIRS, *((name,) for name in alone)]
-        some: list[str] | None = None
+        unpaired = sorted(every.keys() - {*self.WORK, *chain(*self.PAIRS)})
+        faults = [*self.PAIRS, *((name,) for name in unpaired)]
+        enabled: list[str] | None = None
 
         def possible(names: Sequence[str]) -> list[Any]:
             return [every[name] for name in names if all(holds(self) for holds in every[name].preconditions)]
 
         @st.composite
         def step(draw: st.DrawFn) -> Any:
-            nonlocal some
-            if some is None:
-                some = list(chain(*draw(st.lists(st.sampled_from(troubles), min_size=1, max_size=4, unique=True))))
+            nonlocal enabled
+            if enabled is None:
+                enabled = list(chain(*draw(st.lists(st.sampled_from(faults), min_size=1, max_size=4, unique=True))))
             rules = possible(self.WORK)
             if draw(st.integers(0, 2)) == 2:
-                rules = possible(some) or rules
+                rules = possible(enabled) or rules
             chosen = draw(st.sampled_from(rules))
             return chosen, draw(st.fixed_dictionaries(chosen.arguments))
 

@@ -1,4 +1,4 @@
-"""Relays and workers that do one round at a time, can be stopped in the middle of it, and go on later with what they believed."""
+"""Relays and workers that run one iteration at a time and can be suspended within it."""
 
 from __future__ import annotations
 
@@ -8,73 +8,81 @@ from concurrent.futures import Executor, Future
 from typing import Any, Literal
 
 from consumer import Consumer
-from consumer import worker as workers
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import relay as relays
+from consumer.worker.loop import _worth_retrying
 from outbox.errors import TransportUnavailable
 from outbox.relay import Relay
+from outbox.relay.loop import is_retryable
 from outbox.settings import RelaySettings
 from outbox.transport import Router
 
-#: How it goes on from where it stands. Without an answer, it does not know whether Redis has done what it was asked for.
-Fate = Literal["goes on", "dies", "no answer"]
-#: Longest time that a round may take, on the slowest machine.
+#: How a suspended iteration continues. After a timeout, the outcome of the Redis request is unknown.
+Resumption = Literal["resumes", "dies", "timeout"]
+#: Timeout for one iteration.
 _SECONDS = 60.0
 
 
+def _replace(target: object, name: str, value: object) -> None:
+    """Set an attribute that must already exist, so that a rename cannot disable the replacement."""
+    assert hasattr(target, name), f"{target!r} has no attribute {name}"
+    setattr(target, name, value)
+
+
 class _Died(KeyboardInterrupt):
-    """As if the process had been killed there: the one error that nobody takes for a handler's."""
+    """Simulates a killed process. KeyboardInterrupt is never treated as a handler failure."""
 
 
 class Stepped:
-    """Something that has a thread of its own, which runs only while we wait for it: so an example does the same each time."""
+    """Runs a component in a thread that advances only while the caller waits, which makes examples deterministic."""
 
     def __init__(self) -> None:
         self.stopped = False
         self._stop_at: str | None = None
-        self._fate: Fate = "goes on"
-        self._ours, self._its = threading.Semaphore(0), threading.Semaphore(0)
+        self._resumption: Resumption = "resumes"
+        self._yielded, self._resumed = threading.Semaphore(0), threading.Semaphore(0)
         self._result: Any = None
-        self.error: BaseException | None = None  # of the last round
+        self.error: BaseException | None = None  # from the last iteration
         self._ended = False
         threading.Thread(target=self._work, daemon=True).start()
 
-    def round(self, stop_at: str | None = None) -> Any:
-        """Run one round, or up to a point in it, if it gets there; once more after an error, which a restart of a server leaves.
-        Returns what it did; None: it stands there, or a server fails."""
-        self._stop_at = stop_at
-        done = self._let_go()
-        return self._let_go() if done is None and not self.stopped else done
+    def iterate(self, stop_at: str | None = None) -> Any:
+        """Run one iteration, suspending at `stop_at`. Return its counts, or None if it is suspended or failed.
 
-    def go_on(self, fate: Fate = "goes on") -> Any:
-        """From where it stands to the end of its round."""
-        self._fate, self.stopped = fate, False
-        return self._let_go()
+        A failed iteration is retried once, because a server restart leaves a broken connection.
+        """
+        self._stop_at = stop_at
+        done = self._advance()
+        return self._advance() if done is None and not self.stopped else done
+
+    def resume(self, resumption: Resumption = "resumes") -> Any:
+        """Finish the suspended iteration."""
+        self._resumption, self.stopped = resumption, False
+        return self._advance()
 
     def kill(self) -> None:
-        """End it, wherever it is; it can leave nothing in order."""
+        """Stop the component without a graceful shutdown."""
         if self.stopped:
-            self.go_on("dies")
+            self.resume("dies")
         self._ended = True
-        self._let_go()
-        self._cut()
+        self._advance()
+        self._disconnect()
 
     def reach(self, point: str) -> None:
-        """Called at points where it can be stopped, by its thread."""
+        """Suspend the component's thread if `point` is the requested one."""
         if point != self._stop_at:
             return
         self._stop_at, self.stopped = None, True
-        self._ours.release()
-        self._its.acquire()
-        if self._fate == "dies":
+        self._yielded.release()
+        self._resumed.acquire()
+        if self._resumption == "dies":
             raise _Died
-        if self._fate == "no answer":
-            raise TransportUnavailable("no answer", "TIMEOUT")
+        if self._resumption == "timeout":
+            raise TransportUnavailable("timeout", "TIMEOUT")
 
-    def _let_go(self) -> Any:
-        self._its.release()
-        assert self._ours.acquire(timeout=_SECONDS), "it hangs"
+    def _advance(self) -> Any:
+        self._resumed.release()
+        assert self._yielded.acquire(timeout=_SECONDS), "the iteration timed out"
         if self.stopped or isinstance(self._result, _Died):
             return None
         self.error = None
@@ -85,7 +93,7 @@ class Stepped:
 
     def _work(self) -> None:
         while True:
-            self._its.acquire()
+            self._resumed.acquire()
             try:
                 self._result = None
                 if self._ended:
@@ -94,22 +102,22 @@ class Stepped:
             except BaseException as error:
                 self._result = error
             finally:
-                self._ours.release()
+                self._yielded.release()
 
     def _run_once(self) -> Any:
         raise NotImplementedError
 
     def _failed(self, error: BaseException) -> None:
-        """See to an error as `run` does, or raise it."""
+        """Handle a retryable error as `run` does; raise any other."""
         raise NotImplementedError
 
-    def _cut(self) -> None:
-        """End its connections."""
+    def _disconnect(self) -> None:
+        """Close the component's connections."""
         raise NotImplementedError
 
 
-class _Stops:
-    """A transport at which its user stops, before one kind of call and after it."""
+class _SuspendingTransport:
+    """Wraps a transport with suspension points before and after one method."""
 
     def __init__(self, transport: Router, call: str, reach: Callable[[str], None]) -> None:
         self._transport, self._call, self._reach = transport, call, reach
@@ -128,8 +136,8 @@ class _Stops:
         return stops
 
 
-class _AtOnce(Executor):
-    """Does one after the other what a relay does at the same time."""
+class _InlineExecutor(Executor):
+    """Runs submitted functions synchronously."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -141,34 +149,34 @@ class _AtOnce(Executor):
 
 
 class SteppedRelay(Stepped):
-    """It can be stopped with rows in hand that are not sealed, with a batch that is not published, and with one that is, before it hears
-    of it."""
+    """A relay that can be suspended before sealing, before publishing, and before it receives the publish reply."""
 
     POINTS = ("before seal", "before publish", "after publish")
 
     def __init__(self, settings: RelaySettings) -> None:
         super().__init__()
         transport = Router.from_url(settings.redis_url.get_secret_value())
-        self._relay = Relay(settings, transport=_Stops(transport, "publish", self.reach))  # type: ignore[arg-type]
-        self._relay._ahead.shutdown()
-        self._relay._ahead = _AtOnce()  # type: ignore[assignment]
-        seal = self._relay._store.seal
+        self._relay = Relay(settings, transport=_SuspendingTransport(transport, "publish", self.reach))  # type: ignore[arg-type]
+        self._relay._seal_thread.shutdown()
+        _replace(self._relay, "_seal_thread", _InlineExecutor())
+        batches = self._relay._context.store.batches
+        seal = batches.seal
 
         def stops(*arguments: Any, **options: Any) -> Any:
             self.reach("before seal")
             return seal(*arguments, **options)
 
-        self._relay._store.seal = stops  # type: ignore[method-assign]
+        _replace(batches, "seal", stops)
 
     def _run_once(self) -> Any:
         return self._relay.run_once()
 
     def _failed(self, error: BaseException) -> None:
-        if not relays.is_retryable(error):
+        if not is_retryable(error):
             raise error
-        self._relay._failed(error)
+        self._relay._on_failure(error)
 
-    def _cut(self) -> None:
+    def _disconnect(self) -> None:
         self._relay.close()
 
 
@@ -180,29 +188,30 @@ class SteppedWorker(Stepped):
     def __init__(self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer]) -> None:
         super().__init__()
         self._transport = Router.from_url(settings.redis_url.get_secret_value(), block_seconds=settings.block_seconds)
-        stops: Any = _Stops(self._transport, "ack", self.reach)
-        stops.read = lambda *arguments: self._transport.read(*arguments[:-1], 0)  # new entries come while nobody waits
+        stops: Any = _SuspendingTransport(self._transport, "ack", self.reach)
+        stops.read = lambda *arguments: self._transport.read(*arguments[:-1], 0)  # never block: no writer is running
         self._worker = Worker(consumer(self.reach), settings, transport=stops)
-        self._worker._claims.keep = lambda: None  # type: ignore[method-assign]  # nothing happens by itself
+        _replace(self._worker._claims, "keep", lambda: None)  # no background renewal
         processor = self._worker._processor
-        processor._lock_wait.seconds = processor._lock_wait._longest = 0.02  # suspended workers hold ledger rows
+        for name in ("seconds", "_longest"):
+            _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
         barrier = processor._transactions.barrier
 
         def stops_before_barrier(ids: Any) -> Any:
             self.reach("before barrier")
             return barrier(ids)
 
-        processor._transactions.barrier = stops_before_barrier  # type: ignore[method-assign]
+        _replace(processor._transactions, "barrier", stops_before_barrier)
 
     def _run_once(self) -> Any:
         return self._worker.run_once()
 
     def _failed(self, error: BaseException) -> None:
-        if not workers._worth_retrying(error):
+        if not _worth_retrying(error):
             raise error
         self._worker._failed(error)
 
-    def _cut(self) -> None:
+    def _disconnect(self) -> None:
         self._worker._claims.close()
         self._worker._engine.dispose()
         self._transport.close()

@@ -1,4 +1,4 @@
-"""Servers that one example after the other may ruin, and clocks that it may turn."""
+"""Resettable servers and a manual clock for the state machines."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from tests.support.wal import LAZY_WAL, crash
 
 
 class Clock:
-    """Stands for `time` in modules of the product: it stands still until somebody turns it, so that an example does the same
-    each time. Every look at it takes `slow` seconds."""
+    """Replaces the `time` module to make examples deterministic. Each reading advances it by `slow` seconds."""
 
     time = staticmethod(time.time)
 
@@ -32,12 +31,12 @@ class Clock:
         return self.now
 
 
-class Place:
-    """A database that can be copied and taken back, and a Redis of our own.
+class Sandbox:
+    """A database and a dedicated Redis server that can be saved and restored.
 
     Args:
-        template: a database with the tables of both sides.
-        prepare: does in a copy of it, by its address, what every example begins with.
+        template: A database with the outbox and consumer tables.
+        prepare: Creates the initial state, given the URL of a copy of the template.
 
     Attributes:
         pooled_url: the database behind PgBouncer; None if that is not installed.
@@ -63,7 +62,7 @@ class Place:
         prepare(_with_database(postgres_url, self._template))
 
     def begin(self) -> None:
-        """Everything is as if nobody had ever used it."""
+        """Reset both servers to the initial state."""
         self._reconnect()
         self.redis.flushall()
         self.redis.script_flush()
@@ -74,7 +73,7 @@ class Place:
         return crash(self.postgres, self.database_url)
 
     def _reconnect(self) -> None:
-        """Any machine on the same server may have killed it."""
+        """Reconnect, because any machine that shares the server may have killed it."""
         self._admin.close()
         self._admin = psycopg.connect(self.postgres.url, autocommit=True)
 
@@ -89,12 +88,12 @@ class Place:
         return psycopg.connect(self.database_url, autocommit=True, options="-c lock_timeout=5s")
 
     def copy_database(self) -> None:
-        """Keep a copy; all connections end, as when PostgreSQL is restarted."""
+        """Back up the database. This closes all its connections, like a restart."""
         self._admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", (self._name,))
         self._clone(self._name, self._copy)
 
     def restore_database(self) -> None:
-        """Put the copy in the place of the database."""
+        """Replace the database with the backup."""
         self._clone(self._copy, self._name)
 
     def _clone(self, source: str, target: str) -> None:
@@ -102,7 +101,7 @@ class Place:
         self._admin.execute(f'CREATE DATABASE "{target}" TEMPLATE "{source}"')
 
     def save_redis(self) -> dict[bytes, bytes]:
-        """All that Redis has, as in a dump."""
+        """Return a dump of every key."""
         keys = sorted(self.redis.keys("*"))
         return {key: self.redis.dump(key) for key in keys}
 
@@ -114,7 +113,7 @@ class Place:
 
 @contextmanager
 def own_servers() -> Iterator[tuple[PostgresServer, Bouncer | None, str, str]]:
-    """The arguments of a `Place`: servers that are started for it, and the name of a database."""
+    """Start servers and yield the leading arguments of `Sandbox`."""
     with started(PostgresServer, settings=LAZY_WAL) as postgres, started(ValkeyServer) as valkey, ExitStack() as stack:
         bouncer = None
         with suppress(EmbeddedServerError):  # not installed

@@ -1,9 +1,8 @@
-"""Somebody who reads every stream as a group of its own and remembers in which order events first appeared.
+"""An independent consumer group that records the order in which events first appear.
 
-It acknowledges only what it has taken down, so the relay publishes again what it has not seen. Who deletes a part of a
-stream does so by `destroy`, which takes down what is there in the same transaction: otherwise an event that was published
-in its order, and deleted unseen, would be seen again behind its successors. A loss from a point on (a flush, a crash) needs
-no such care: what was seen is then all that stood before some entry, and the rest comes again in its order.
+It acknowledges only recorded entries, so the relay republishes any that it missed. Partial deletions must use
+`destroy`, which records the stream in the same transaction. Otherwise an event that was published in order but deleted
+unread would first appear after its successors. A flush or crash loses only a suffix, which is republished in order.
 """
 
 from __future__ import annotations
@@ -19,22 +18,22 @@ from tests.faults.soak.servers import Servers
 from tests.proof.history import Event
 from tests.support.relay_harness import seen
 
-#: How soon a reader gives a server up, in seconds; faults wait for it.
+#: Read timeout. Short, because faults wait for the reader's lock.
 _TIMEOUT_SECONDS = 2.0
-#: What says that a stream's server cannot be asked now.
-_AWAY = (redis.RedisError, OSError, LookupError, ValueError)
+#: Errors raised while a stream's server is unavailable.
+_UNAVAILABLE = (redis.RedisError, OSError, LookupError, ValueError)
 
 
-class Witness:
-    """Reads until it is closed.
+class StreamRecorder:
+    """Reads every stream in a background thread until closed.
 
     Attributes:
-        group: its name.
-        published: the events of all entries that ever were, in their order.
-        events: the same, each once.
+        group: The consumer group's name.
+        published: The event of every entry seen, in order.
+        events: The distinct events seen.
     """
 
-    group = "witness"
+    group = "recorder"
 
     def __init__(self, servers: Servers) -> None:
         self.published: list[Event] = []
@@ -51,12 +50,12 @@ class Witness:
         self._thread.join()
 
     @property
-    def again(self) -> int:
-        """How many entries repeated an event."""
+    def duplicates(self) -> int:
+        """The number of entries that repeated an event."""
         return len(self.published) - len(self.events)
 
     def destroy(self, stream: str, *commands: tuple[Any, ...]) -> None:
-        """Do something to a stream and its companions, and take down what it held, at once."""
+        """Atomically record a stream's entries and run the commands."""
         with self._lock, self._servers.client(stream) as client:
             pipeline = client.pipeline(transaction=True)
             pipeline.xrange(stream)
@@ -67,7 +66,7 @@ class Witness:
                 self._record(stream, entries)
 
     def check(self) -> None:
-        """Raise what ended the reading, if anything did."""
+        """Raise the error that stopped the reader, if any."""
         if self._failure:
             raise self._failure
 
@@ -84,20 +83,20 @@ class Witness:
                                 clients[stream] = self._servers.client(stream, _TIMEOUT_SECONDS)
                             found |= self._read(clients[stream], stream, "0" if stream in behind else ">")
                             behind.discard(stream)
-                        except _AWAY as error:
+                        except _UNAVAILABLE as error:
                             behind.add(stream)
                             if client := clients.pop(stream, None):
                                 client.close()
                             if "NOGROUP" in str(error):
-                                with suppress(*_AWAY), self._servers.client(stream) as client:
+                                with suppress(*_UNAVAILABLE), self._servers.client(stream) as client:
                                     client.xgroup_create(stream, self.group, "0", mkstream=True)
                 if not found:
-                    time.sleep(0.05)  # its pace
+                    time.sleep(0.05)
         except BaseException as error:
             self._failure = error
 
     def _read(self, client: redis.Redis, stream: str, after: str) -> bool:
-        """Take down some entries and acknowledge them."""
+        """Record and acknowledge entries. Return whether any were new."""
         while answer := client.xreadgroup(self.group, "it", {stream: after}, count=1000):
             ((_, entries),) = answer
             if not entries:
