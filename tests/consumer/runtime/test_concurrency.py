@@ -165,6 +165,7 @@ def test_external_kill_does_not_affect_other_processes(site: ConsumerHarness) ->
 # --- parent and children ---
 
 
+@pytest.mark.long
 def test_sigterm_stops_all_processes(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "3")
     pids = wait_for_processes(site, 3)

@@ -205,6 +205,7 @@ def test_o_87_shutdown_preserves_scheduled_retries(database_url: str) -> None:
 
 
 @both
+@pytest.mark.long
 def test_o_88_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
     process = site.consumer(CONSUMER_BLOCK_SECONDS="30", CONSUMER_CHECK_SECONDS="60", CONSUMER_CLAIM_SECONDS="3600")
     site.add(1)

@@ -62,6 +62,7 @@ def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
 # --- end to end ---
 
 
+@pytest.mark.long
 def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
     """A new group starts at the beginning of the stream, and an idle consumer blocks instead of polling."""
     site.record(*five_credits())
