@@ -393,11 +393,11 @@ def test_pending_changes_are_left_pending(url: str) -> None:
 
 def test_unsupported_connection_type_is_named(url: str) -> None:
     with pytest.raises(TypeError, match=r"first_time takes .*, not str$"):
-        first_time("session", SCOPE, "a")  # type: ignore[arg-type]  # what is tested
+        first_time("session", SCOPE, "a")  # type: ignore[arg-type]  # under test
     with pytest.raises(TypeError, match=r"not AsyncSession; use `await first_time_async\(…\)`"):
-        first_time(AsyncSession(), SCOPE, "a")  # type: ignore[arg-type]  # what is tested
+        first_time(AsyncSession(), SCOPE, "a")  # type: ignore[arg-type]  # under test
     with pytest.raises(TypeError, match="first_time_async takes .*, not Session"):
-        asyncio.run(first_time_async(Session(), SCOPE, "a"))  # type: ignore[arg-type]  # what is tested
+        asyncio.run(first_time_async(Session(), SCOPE, "a"))  # type: ignore[arg-type]  # under test
 
 
 @on_every_kind
@@ -423,7 +423,7 @@ def test_o_77_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., 
                 handle.commit()
 
 
-# --- what else there is in the ledger -----------------------------------------------------------------------
+# --- other ledger rows -----------------------------------------------------------------------------------------------
 
 
 def test_keys_do_not_collide_with_events(url: str) -> None:

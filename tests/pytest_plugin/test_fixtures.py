@@ -76,7 +76,7 @@ def databases(url: str) -> set[str]:
 def test_every_test_has_a_database_and_keys_of_its_own_on_the_given_servers(
     run: Run, own_valkey: Callable[..., object], postgres_url: str, workers: str, tmp_path: Path
 ) -> None:
-    redis_url: str = own_valkey().url  # type: ignore[attr-defined]  # of our own, so that what is left is the plugin's
+    redis_url: str = own_valkey().url  # type: ignore[attr-defined]  # private: any keys are the plugin's
     given = {"DATABASE_URL": postgres_url.replace("postgresql:", "postgresql+psycopg:"), "REDIS_URL": redis_url}
     before = databases(postgres_url)
 

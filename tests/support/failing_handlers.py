@@ -1,4 +1,4 @@
-"""Test support: failing handlers."""
+"""Helpers for tests of failing handlers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def bad(handler: Any, **options: Any) -> Consumer:
 
 
 def three(kind: str = "bad") -> list[Delivery]:
-    """Three events, the middle one of this type; handlers run in this order."""
+    """Return three events in processing order. The second has the given type."""
     return deliveries(entry(subject="A"), entry(kind, subject="B"), entry(subject="C"))
 
 

@@ -7,9 +7,9 @@ import time
 from tests.support.relay_harness import RelayHarness, drain
 
 
-def relay(bench: RelayHarness, rounds: int = 2, **options: object) -> None:
+def relay(harness: RelayHarness, rounds: int = 2, **options: object) -> None:
     """Run a relay with all periodic tasks due. Published events expire immediately."""
-    made = bench.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
+    made = harness.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(rounds):
         made._partitions_due = 0.0
         drain(made)
@@ -17,8 +17,8 @@ def relay(bench: RelayHarness, rounds: int = 2, **options: object) -> None:
     made.close()
 
 
-def age(bench: RelayHarness) -> None:
-    bench.db.execute("UPDATE public.outbox SET created_at = created_at - interval '30 days'")
-    bench.db.execute(
+def age(harness: RelayHarness) -> None:
+    harness.db.execute("UPDATE public.outbox SET created_at = created_at - interval '30 days'")
+    harness.db.execute(
         "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '30 days'"
     )

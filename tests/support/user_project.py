@@ -15,13 +15,13 @@ from tests.support.paths import ROOT
 def run_pytest(
     folder: Path, *options: str, files: Mapping[str, str], hidden: tuple[str, ...] = (), **env: str
 ) -> tuple[int, str]:
-    """Run pytest in `folder`/project with these files; returns its exit code and what it said.
+    """Run pytest in `folder`/project with these files and return its exit code and output.
 
-    The plugin is found by its entry point, as where the distribution is installed. No address of a server is inherited.
+    The plugin is found by its entry point, as in an installation. No server URL is inherited.
 
     Args:
-        hidden: packages that are as good as not installed.
-        env: variables of its environment.
+        hidden: Packages whose import is blocked.
+        env: Environment variables.
     """
     about = folder / "installed" / "outbox_consumer_here-0.dist-info"
     about.mkdir(parents=True, exist_ok=True)

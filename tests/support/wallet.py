@@ -45,7 +45,7 @@ class Name(Base):
 
 
 def entry(kind: str = "credited", payload: Any = None, *, id: object = None, **fields: Any) -> Fields:
-    """An entry as the relay writes it; a credit of 1.00 to A when left out. None leaves a field out."""
+    """Return a stream entry in the relay's format, by default a credit of 1.00 to A. None omits a field."""
     wire = {"id": id or uuid7(), "type": kind, "subject": "A", "data": json.dumps(payload or {"amount": "1.00"})}
     wire |= fields
     return {n.encode(): v if isinstance(v, bytes) else str(v).encode() for n, v in wire.items() if v is not None}

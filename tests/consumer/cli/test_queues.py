@@ -18,8 +18,8 @@ from tests.support.waiting import eventually
 
 
 def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, worker: Worker) -> None:
-    for what in ("done", "done", "fails", "rejected"):
-        jobs.job(what)
+    for behaviour in ("done", "done", "fails", "rejected"):
+        jobs.job(behaviour)
     drain_queue(jobs, worker)
     due = datetime.fromisoformat("2030-01-31T09:00:00+00:00")
     jobs.job(run_at=due)

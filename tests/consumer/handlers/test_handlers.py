@@ -46,7 +46,7 @@ def test_topics_keep_their_order_and_are_read_once() -> None:
     assert Consumer("wallet", topics=["b", "a", "b"]).topics == ("b", "a")
 
 
-def test_one_string_is_not_a_list_of_topics() -> None:
+def test_topics_given_as_a_string_are_rejected() -> None:
     with pytest.raises(SettingsError, match="not one string"):
         Consumer("wallet", topics="payments")
 
@@ -56,7 +56,7 @@ def test_a_consumer_without_topics_is_refused() -> None:
         Consumer("wallet", topics=[])
 
 
-def test_queues_are_topics_of_their_own() -> None:
+def test_each_queue_has_its_own_topic() -> None:
     mailer = Consumer("mailer", queues=["mail", "sms.v2", "mail"])
     assert mailer.topics == ("queue/mail", "queue/sms.v2")
     assert mailer.has_queues
@@ -78,12 +78,12 @@ def test_queues_are_topics_of_their_own() -> None:
     ],
 )
 def test_o_90_invalid_queues_are_rejected(arguments: dict[str, Any], rule: str) -> None:
-    """Nothing in a queue's name can make it a part of another queue's keys."""
+    """A queue name cannot produce keys that overlap another queue's."""
     with pytest.raises(SettingsError, match=rule):
         Consumer("mailer", **arguments)
 
 
-def test_jobs_have_handlers_of_their_own() -> None:
+def test_job_handlers_are_registered_separately() -> None:
     mailer, wallet = Consumer("mailer", queues=["mail"]), Consumer("wallet", topics=["payments"])
     mailer.job("send", timeout_seconds=5)(nothing)
     registered = mailer.handler("send")
@@ -114,7 +114,7 @@ def test_on_registers_and_returns_the_function(wallet: Consumer) -> None:
     assert (found.function, found.order, found.raw) == (nothing, Order.LATEST, True)
 
 
-def test_by_default_every_event_counts_and_handlers_get_a_session(wallet: Consumer) -> None:
+def test_handlers_default_to_no_ordering_and_a_session(wallet: Consumer) -> None:
     wallet.on("paid")(nothing)
     found = wallet.handler("paid")
     assert found is not None
@@ -148,7 +148,7 @@ def test_a_type_is_not_both_handled_and_ignored(wallet: Consumer) -> None:
         wallet.on("refunded")(nothing)
 
 
-def test_ignoring_twice_is_fine(wallet: Consumer) -> None:
+def test_ignore_is_idempotent(wallet: Consumer) -> None:
     wallet.ignore("paid", "paid")
     wallet.ignore("paid")
     assert wallet.ignores("paid")
@@ -156,7 +156,7 @@ def test_ignoring_twice_is_fine(wallet: Consumer) -> None:
 
 @pytest.mark.parametrize("kind", ["", "x" * 201, None, b"paid", nothing])
 def test_invalid_types_are_rejected(wallet: Consumer, kind: Any) -> None:
-    """`nothing` is what ``@consumer.on`` without parentheses passes."""
+    """The function `nothing` simulates ``@consumer.on`` used without parentheses."""
     with pytest.raises(SettingsError, match="1 to 200 characters"):
         wallet.on(kind)
     with pytest.raises(SettingsError, match="1 to 200 characters"):
@@ -164,7 +164,7 @@ def test_invalid_types_are_rejected(wallet: Consumer, kind: Any) -> None:
 
 
 async def asynchronous(event: Any, session: Any) -> None:
-    """Runs on the loop of its thread."""
+    """An async handler."""
 
 
 def generator(event: Any, session: Any) -> Iterator[None]:
@@ -182,10 +182,10 @@ class Generator:
 
 class Asynchronous:
     async def __call__(self, event: Any, session: Any) -> None:
-        """As a method."""
+        """An async callable object."""
 
     async def method(self, event: Any, session: Any) -> None:
-        """As another."""
+        """An async method."""
 
 
 @pytest.mark.parametrize(
@@ -255,7 +255,7 @@ def test_invalid_timeouts_are_rejected(wallet: Consumer, seconds: Any) -> None:
             register("paid", timeout_seconds=seconds)
 
 
-def test_time_outs_are_kept(wallet: Consumer) -> None:
+def test_timeouts_are_stored(wallet: Consumer) -> None:
     wallet.on("paid", timeout_seconds=0.5)(nothing)
     wallet.on("refunded")(nothing)
     assert [registered(wallet, kind).timeout_seconds for kind in ("paid", "refunded")] == [0.5, None]
@@ -288,7 +288,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
             del sys.modules[name]
 
 
-def test_load_finds_a_consumer_from_the_current_directory_on(project: Path) -> None:
+def test_load_imports_from_the_current_directory(project: Path) -> None:
     (project / "shop_a").mkdir()
     (project / "shop_a" / "handlers.py").write_text(
         "from consumer import Consumer\nwallet = Consumer('wallet', topics=['payments'])\n"
@@ -324,7 +324,7 @@ def test_load_refuses_relative_modules(project: Path, target: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "says"),
+    ("code", "expected_text"),
     [
         ("", "has no Consumer 'wallet'$"),
         ("import consumer; shop = consumer.Consumer('s', topics=['t'])", "'wallet'.*'shop'"),
@@ -333,9 +333,9 @@ def test_load_refuses_relative_modules(project: Path, target: str) -> None:
         ("def wallet(): ...", "has no Consumer 'wallet', it is a function"),
     ],
 )
-def test_load_reports_an_unexpected_object(project: Path, code: str, says: str) -> None:
+def test_load_reports_an_unexpected_object(project: Path, code: str, expected_text: str) -> None:
     (project / "shop_b.py").write_text(code)
-    with pytest.raises(SettingsError, match=says):
+    with pytest.raises(SettingsError, match=expected_text):
         load("shop_b:wallet")
 
 
@@ -356,16 +356,14 @@ def test_load_names_the_file_that_it_found(project: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("files", "says", "shows"),
+    ("files", "expected_text", "shows"),
     [
         ({"shop_d.py": "def wallet(:\n"}, "SyntaxError: ", "shop_d.py"),
         ({"shop_d.py": "import no_such_dependency\n"}, "No module named 'no_such_dependency'", "shop_d.py"),
         ({"shop_d.py": "import shop_e\n", "shop_e.py": "1 / 0\n"}, "ZeroDivisionError: ", "shop_e.py"),
     ],
 )
-def test_the_command_shows_what_is_wrong_with_the_module(
-    files: dict[str, str], says: str, shows: str, tmp_path: Path
-) -> None:
+def test_command_reports_module_errors(files: dict[str, str], expected_text: str, shows: str, tmp_path: Path) -> None:
     for name, code in files.items():
         (tmp_path / name).write_text(code)
     done = subprocess.run(
@@ -375,7 +373,7 @@ def test_the_command_shows_what_is_wrong_with_the_module(
     assert done.returncode == 1
     last = done.stderr.splitlines()[-1]
     assert last.startswith("error: cannot import 'shop_d': ")
-    assert says in last
+    assert expected_text in last
     assert shows in done.stderr
     for foreign in ("typer", "click", "consumer/cli/__init__.py", "importlib"):
         assert foreign not in done.stderr

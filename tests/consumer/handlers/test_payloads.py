@@ -90,7 +90,7 @@ class Typed(TypedDict):
 
 
 def received(payload: Any, **fields: Any) -> Envelope:
-    """The event as a consumer receives what a producer records."""
+    """Return a recorded event as a consumer receives it."""
     event = Event(topic="payments", type="paid", payload=payload, **fields)
     content_type = event.content_type or "application/json"
     decoded = event.data if isinstance(payload, bytes) else decode_json(event.data)
@@ -157,7 +157,7 @@ def later(more: int, event: Envelope[Payment], session: Any) -> None: ...
 
 
 @pytest.mark.parametrize("handler", [plain, bare, enveloped, anything, objects, generic, positional, print, max])
-def test_without_a_type_the_payload_stays_as_it_is(handler: Any) -> None:
+def test_untyped_payload_is_unchanged(handler: Any) -> None:
     assert payload_of(handler, batch=False) is None
     consumer = Consumer("wallet", topics=["payments"])
     consumer.on("paid")(handler)
@@ -184,7 +184,7 @@ def test_untyped_batch_payloads_are_unchanged() -> None:
         functools.partial(decorated(later), 1),
     ],
 )
-def test_the_first_parameters_annotation_is_the_type(handler: Any) -> None:
+def test_payload_type_comes_from_the_first_parameter(handler: Any) -> None:
     found = payload_of(handler, batch=False)
     assert found is not None
     assert found.kind is Payment
@@ -208,12 +208,12 @@ def unknown(event: Envelope[Nowhere], session: Any) -> None: ...  # type: ignore
 def broken(event: "Envelope[", session: Any) -> None: ...  # type: ignore[syntax]  # noqa: F722
 def impossible(event: Envelope[Strange], session: Any) -> None: ...
 def ambiguous(event: Envelope[Payment | Line], session: Any) -> None: ...
-def misled(event: Payment, session: Any) -> None: ...
-def misled_too(event: Model, session: Any) -> None: ...
+def misannotated(event: Payment, session: Any) -> None: ...
+def also_misannotated(event: Model, session: Any) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("handler", "batch", "says"),
+    ("handler", "batch", "expected_text"),
     [
         (
             unknown,
@@ -223,22 +223,24 @@ def misled_too(event: Model, session: Any) -> None: ...
         (broken, False, "cannot be resolved"),
         (impossible, False, r"Strange cannot be the type of a payload: JSON cannot be decoded as complex"),
         (ambiguous, False, "cannot be the type of a payload: Type unions may not contain more than one"),
-        (misled, False, r"receives envelopes: annotate event with Envelope\[.*Payment\]"),
-        (misled_too, False, r"receives envelopes: annotate event with Envelope\[.*Model\]"),
+        (misannotated, False, r"receives envelopes: annotate event with Envelope\[.*Payment\]"),
+        (also_misannotated, False, r"receives envelopes: annotate event with Envelope\[.*Model\]"),
         (payments, False, "receives one event, but events is annotated with list"),
         (payment, True, r"receives a list of events: annotate event with list\[.*Envelope\[.*Payment\]\]"),
         (enveloped, True, r"receives a list of events: annotate event with list"),
     ],
 )
-def test_invalid_annotations_are_rejected(handler: Any, batch: bool, says: str) -> None:
+def test_invalid_annotations_are_rejected(handler: Any, batch: bool, expected_text: str) -> None:
     consumer = Consumer("wallet", topics=["payments"])
     register = consumer.on_batch if batch else consumer.on
-    with pytest.raises(SettingsError, match=f"consumer wallet: the handler of 'paid', {handler.__name__}, .*{says}"):
+    with pytest.raises(
+        SettingsError, match=f"consumer wallet: the handler of 'paid', {handler.__name__}, .*{expected_text}"
+    ):
         register("paid")(handler)
     assert consumer.handler("paid") is None
 
 
-# --- what payloads become ------------------------------------------------------------------------------------------
+# --- decoding --------------------------------------------------------------------------------------------------------
 
 
 def test_decoding_changes_only_the_payload() -> None:
@@ -258,7 +260,7 @@ def test_recorded_payload_round_trips(kind: Any) -> None:
 
 
 def test_o_68_numbers_are_exact_and_money_adds_up() -> None:
-    """Big integers, and decimals as strings or as numbers of another producer's."""
+    """Covers big integers, and decimals that a third-party producer sends as strings or numbers."""
     for number in (9007199254740993, 9223372036854775807, -1, 10**40, -(10**300)):
         assert typed(int, received(number)) == number
         assert typed(Payment, foreign(f'{{"amount": {number}}}')).amount == number
@@ -283,7 +285,7 @@ def test_o_67_non_numbers_are_rejected_as_amounts(text: str) -> None:
     assert refusal(Model, received({"amount": text})) == "payload.amount: finite_number"
 
 
-def test_o_71_naive_datetimes_are_refused_and_others_are_the_instant() -> None:
+def test_o_71_naive_datetimes_are_rejected_and_aware_ones_keep_their_instant() -> None:
     for there in ("2026-01-02T03:04:05Z", "2026-01-02T08:34:05+05:30"):
         found = typed(Payment, received({"amount": "1", "at": there})).at
         assert found == datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -304,7 +306,7 @@ def test_o_72_null_and_empty_payloads_are_preserved(value: Any) -> None:
 
 
 @pytest.mark.parametrize("text", ["a\x00b", "😀", "مرحبا", "e\u0301", "\U00020000"])
-def test_o_66_texts_are_equal(text: str) -> None:
+def test_o_66_text_round_trips(text: str) -> None:
     assert typed(str, received(text)) == text
     assert typed(dict[str, str], received({text: text})) == {text: text}
 
@@ -314,7 +316,7 @@ def test_o_66_lone_surrogate_is_rejected() -> None:
     assert refusal(Model, foreign(b'{"amount": "\\ud800"}')) == "payload: json_invalid"
 
 
-def test_o_69_bytes_are_for_handlers_that_want_bytes() -> None:
+def test_o_69_binary_payloads_require_a_bytes_handler() -> None:
     binary = received(b"\xff\xfe\x00\x80", content_type="application/octet-stream")
     assert typed(bytes, binary) == b"\xff\xfe\x00\x80"
     assert refusal(Payment, binary) == "payload: is application/octet-stream, but the handler expects JSON"
@@ -322,13 +324,13 @@ def test_o_69_bytes_are_for_handlers_that_want_bytes() -> None:
     assert refusal(bytes, received({})) == "payload: is application/json, but the handler expects bytes"
 
 
-def test_unions_by_tag() -> None:
+def test_tagged_unions_are_decoded() -> None:
     assert typed(Deposit | Refund, received(Refund(Decimal(5), "late"))) == Refund(Decimal(5), "late")
     assert refusal(Deposit | Refund, received({"type": "secret"})) == "payload.type: Invalid value"
     assert typed(Model | list[Model], received([{"amount": "1"}])) == [Model(amount=Decimal(1))]
 
 
-def test_pydantics_dataclasses_are_checked_by_pydantic() -> None:
+def test_pydantic_dataclasses_are_validated_by_pydantic() -> None:
     assert typed(Checked, received({"amount": 5})) == Checked(5)
     assert refusal(Checked, received({"amount": 0})) == "payload.amount: greater_than"
 
@@ -338,7 +340,7 @@ def test_numbers_are_not_coerced() -> None:
         assert refusal(Line, received({"price": "1", "count": value})).startswith("payload.count: Expected `int`, got")
 
 
-# --- what is message --------------------------------------------------------------------------------------------------
+# --- error messages --------------------------------------------------------------------------------------------------
 
 
 class Guarded(msgspec.Struct):
@@ -360,7 +362,7 @@ class Holder(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @pytest.mark.parametrize(
-    ("kind", "payload", "says"),
+    ("kind", "payload", "expected_text"),
     [
         (Payment, {}, "payload: Object missing required field `amount`"),
         (Payment, {"amount": "secret"}, "payload.amount: Invalid decimal string"),
@@ -392,9 +394,9 @@ class Holder(msgspec.Struct, forbid_unknown_fields=True):
         (Model, {"amount": "1", "lines": [{"price": "secret"}]}, "payload.lines[0].price: decimal_parsing"),
     ],
 )
-def test_the_path_and_the_rule_are_named_never_the_value(kind: Any, payload: Any, says: str) -> None:
+def test_error_names_the_path_and_rule_but_not_the_value(kind: Any, payload: Any, expected_text: str) -> None:
     message = refusal(kind, received(payload))
-    assert message == says
+    assert message == expected_text
     assert "secret" not in message
     assert "4711" not in message
 

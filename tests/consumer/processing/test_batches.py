@@ -84,7 +84,7 @@ def test_only_failing_events_of_a_batch_are_retried(database: Database, engine: 
     assert (database.effects, database.dead) == (61, ["attempts"] * 3)
 
 
-def test_a_batch_of_states_has_the_newest_of_each_key(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_latest_batch_contains_the_newest_event_of_each_key(database: Database, engine: sqlalchemy.Engine) -> None:
     calls: list[list[tuple[str | None, int | None]]] = []
     broken = True
 
@@ -143,7 +143,7 @@ def test_failed_handler_does_not_leak_loaded_objects(database: Database, engine:
     assert database.all("SELECT name FROM public.names ORDER BY name") == ["a", "c"]
 
 
-def test_a_constraint_that_is_checked_at_the_commit(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_deferred_constraint_is_checked_at_commit(database: Database, engine: sqlalchemy.Engine) -> None:
     database.connection.execute(
         "CREATE TABLE public.late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO public.late VALUES (1)"
     )

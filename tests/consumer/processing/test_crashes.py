@@ -55,7 +55,7 @@ def test_o_62_crashes_during_retries_are_counted(database: Database, engine: sql
     processor = Processor(fails(handler), engine, limits=ProcessingLimits(max_deliveries=3))
     processor.process(deliveries(entry("bad"), entry("bad")))
     database.let_go()
-    assert len(processor.due(0, 10)[0]) == 2  # and the process ends
+    assert len(processor.due(0, 10)[0]) == 2  # the process then dies
     for starts in (2, 3):
         found = [leased for _ in range(2) for leased in processor.due(0.05, 10)[0]]
         assert [leased.starts for leased in found] == [starts] * 2
@@ -79,7 +79,9 @@ def test_o_62_crash_is_recorded_against_the_running_event(database: Database, en
         assert leased.starts == starts
         assert processor.died(leased).outcome is (RETRY if starts == 2 else DEAD)
     assert database.dead == ["process_died"]
-    assert database.one("SELECT attempts FROM public.dead_letters") == 3, "as where Redis has counted"
+    assert database.one("SELECT attempts FROM public.dead_letters") == 3, (
+        "the count must match that of a Redis delivery"
+    )
     done = deliveries(entry())
     assert processor.process(done) == [APPLIED]
     assert processor.died(done[0]).outcome is DUPLICATE  # it was committed before the process ended
@@ -92,14 +94,14 @@ def test_lost_connections_are_limited_by_max_deliveries(
     def handler(event: Envelope, session: Session) -> None:
         session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
 
-    retry = Retry(attempts=100, retry_on=(sqlalchemy.exc.DBAPIError,))  # neither says anything about it
+    retry = Retry(attempts=100, retry_on=(sqlalchemy.exc.DBAPIError,))  # neither option applies
     processor = Processor(fails(handler, retry), engine, limits=ProcessingLimits(max_deliveries=3))
     assert processor.process(deliveries(entry(), entry("bad"), entry())) == [APPLIED, RETRY, APPLIED]
     assert failing(database) == ("failed", 0, 1, 1)
     message = database.one("SELECT error_class, error FROM public.message_failures")
     line = handler.__code__.co_firstlineno + 1
-    what = f"terminating connection due to administrator command (test_crashes.py:{line} in handler)"
-    assert message == ("AdminShutdown", f"AdminShutdown: {what}")
+    expected_error = f"terminating connection due to administrator command (test_crashes.py:{line} in handler)"
+    assert message == ("AdminShutdown", f"AdminShutdown: {expected_error}")
     assert "start 1 of 3" in caplog.text
     assert again(processor, database) == [RETRY]
     assert again(processor, database) == [DEAD]

@@ -21,7 +21,7 @@ from tests.support.wallet import SOON, TOPIC, Database, deliveries, entry
 
 
 class Base(DeclarativeBase):
-    """Of a handler's own tables."""
+    """Base class of the handlers' tables."""
 
 
 class Account(Base):
@@ -230,11 +230,11 @@ def test_orm_row_count_check_fails_the_event(database: Database, engine: sqlalch
 
 
 def unsendable(event: Envelope, connection: Any) -> Any:
-    return Execute(f"{ADD} (%s, 1)", ["\0"])  # psycopg refuses it by itself: the transaction goes on
+    return Execute(f"{ADD} (%s, 1)", ["\0"])  # a client-side error: the transaction stays usable
 
 
 def missing(event: Envelope, session: Any) -> Any:
-    """SQLAlchemy expects that each of these rows is there."""
+    """SQLAlchemy expects each of these rows to exist."""
     return Execute(sqlalchemy.update(Account), [{"id": "nowhere", "balance": 1}])
 
 
@@ -264,14 +264,14 @@ def test_a_job_may_return_its_last_statement(database: Database, engine: sqlalch
     consumer.job("add", raw=True)(add_raw)
     consumer.job("told", raw=True)(lambda event, connection: ("updated", {"rows": 1}))
     jobs = [replace(delivery, stream="queue/accounts") for delivery in deliveries(entry("add"), entry("told"))]
-    added, told = Processor(consumer, engine).run(jobs)
+    added, other_result = Processor(consumer, engine).run(jobs)
     assert (added.outcome, added.result.json) == (APPLIED, None)
-    assert (told.outcome, told.result.json) == (APPLIED, b'["updated",{"rows":1}]')
+    assert (other_result.outcome, other_result.result.json) == (APPLIED, b'["updated",{"rows":1}]')
     assert database.one("SELECT count(*) FROM public.accounts") == 1
 
 
 def test_all_kinds_of_handlers_together(database: Database, engine: sqlalchemy.Engine) -> None:
-    """Each sees what those before it have left, and all of it is there at the end."""
+    """Each handler sees the earlier handlers' changes, and all changes are committed."""
     seen = []
 
     def add_one(event: Envelope, connection: Any) -> Any:

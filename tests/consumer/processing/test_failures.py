@@ -259,7 +259,7 @@ def test_concurrent_migration_costs_no_attempt(raw: bool, database: Database, st
     def kept() -> bool:
         transport.add(TOPIC, entry("bad"))
         worker.run_once()
-        return prepared[-2:] == [1, 1]  # not only since the last batch
+        return prepared[-2:] == [1, 1]  # still prepared after two batches
 
     eventually(kept)
     database.connection.execute("ALTER TABLE public.wide ADD COLUMN b int")

@@ -46,7 +46,7 @@ def test_pending_changes_are_flushed_and_committed(call: CallHandler, engine: sq
     assert balance(engine) == 11
 
 
-def test_an_error_names_the_event_whose_changes_it_refuses(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+def test_database_error_is_attributed_to_its_event(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         session.add(Entry(id=1, account="nobody's"))
 
@@ -55,7 +55,7 @@ def test_an_error_names_the_event_whose_changes_it_refuses(call: CallHandler, en
     assert idle_in_transaction(engine) == 0
 
 
-def test_a_batch_of_events(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+def test_async_batch_handler(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(events: list[Envelope[int]], session: AsyncSession) -> None:
         for each in events:
             await credit(each, session)
@@ -99,7 +99,7 @@ def test_async_session_operations(call: CallHandler, engine: sqlalchemy.Engine) 
         assert session.get_one(Account, "A").balance == 9
 
 
-def test_events_and_keys_are_recorded_in_its_transaction(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+def test_events_and_keys_are_recorded_in_the_handler_transaction(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     fails = True
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
@@ -276,14 +276,14 @@ def test_uncancellable_tasks_never_reach_the_next_handler(
     monkeypatch.setattr(loops, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []
 
-    async def stubborn() -> None:
+    async def ignore_cancellation() -> None:
         while True:
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(0.001)
             steps.append(1)
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
-        asyncio.get_running_loop().left = asyncio.create_task(stubborn())  # type: ignore[attr-defined]
+        asyncio.get_running_loop().left = asyncio.create_task(ignore_cancellation())  # type: ignore[attr-defined]
         await asyncio.sleep(0)
 
     async def patient(event: Envelope, session: AsyncSession) -> None:
@@ -326,7 +326,7 @@ def test_psycopg_rollback_exception_fails_the_event(engine: sqlalchemy.Engine) -
     assert (balance(engine), Failures(engine).waiting) == (0, [("Rollback", 1)])
 
 
-def test_a_caught_database_error_is_named(call: CallHandler) -> None:
+def test_caught_database_error_is_reported(call: CallHandler) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         with suppress(IntegrityError):
             await session.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
@@ -343,7 +343,7 @@ async def add_taken_too(event: Envelope, session: AsyncSession) -> None:
     session.add(Account(id="A"))
 
 
-def swallow_what_a_flush_met(event: Envelope, session: Session) -> None:
+def swallow_flush_error(event: Envelope, session: Session) -> None:
     session.add(Account(id="A"))
     with suppress(IntegrityError):
         session.flush()
@@ -356,13 +356,13 @@ async def swallow_it_too(event: Envelope, session: AsyncSession) -> None:
 
 
 @pytest.mark.parametrize(
-    ("handler", "says"),
+    ("handler", "expected_text"),
     [
-        (add_taken, "UniqueViolation"), (add_taken_too, "UniqueViolation"), (swallow_what_a_flush_met, "HandlerMisuse"),
+        (add_taken, "UniqueViolation"), (add_taken_too, "UniqueViolation"), (swallow_flush_error, "HandlerMisuse"),
         (swallow_it_too, "HandlerMisuse"),
     ],
 )  # fmt: skip
-def test_flush_error_fails_only_its_own_event(handler: Any, says: str, engine: sqlalchemy.Engine) -> None:
+def test_flush_error_fails_only_its_own_event(handler: Any, expected_text: str, engine: sqlalchemy.Engine) -> None:
     runs: list[uuid.UUID] = []
 
     def credit_plainly(event: Envelope, session: Session) -> None:
@@ -378,6 +378,8 @@ def test_flush_error_fails_only_its_own_event(handler: Any, says: str, engine: s
     assert len(runs) == 2
     with engine.connect() as connection:
         found = connection.execute(text("SELECT error_class, error, attempts FROM message_failures")).one()
-    assert found.error_class == says
-    assert says == "UniqueViolation" or "caught a database error outside of session.begin_nested()" in found.error
+    assert found.error_class == expected_text
+    assert (
+        expected_text == "UniqueViolation" or "caught a database error outside of session.begin_nested()" in found.error
+    )
     assert found.attempts == 1

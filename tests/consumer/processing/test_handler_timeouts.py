@@ -68,7 +68,7 @@ def spins_in_calls(event: Envelope, session: Any) -> None:
         sum(range(1000))
 
 
-def waits_and_waits(event: Envelope, session: Any) -> None:
+def waits_repeatedly(event: Envelope, session: Any) -> None:
     while True:
         threading.Event().wait(0.01)
 
@@ -110,7 +110,7 @@ async def flushes_late(event: Envelope, session: AsyncSession) -> None:
 SLOW = {
     handler.__name__: handler
     for handler in (
-        sleeps_in_sql, spins, spins_in_calls, waits_and_waits, swallows, swallows_sql, awaits, spins_async,
+        sleeps_in_sql, spins, spins_in_calls, waits_repeatedly, swallows, swallows_sql, awaits, spins_async,
         sleeps_in_async_sql, in_a_task, flushes_late,
     )
 }  # fmt: skip
@@ -125,7 +125,7 @@ def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalch
     assert balance(engine) == 1
 
 
-def test_raw_and_batch_handlers_have_time_outs_too(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+def test_raw_and_batch_handlers_time_out(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     with pytest.raises(HandlerTimeout):
         call(sleeps_in_raw_sql, raw=True, timeout_seconds=0.1)
     with pytest.raises(HandlerTimeout):
@@ -181,15 +181,15 @@ def test_uninterruptible_handler_is_overdue(call: CallHandler, monkeypatch: pyte
     from consumer.processing import timeouts
 
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
-    told, names = threading.Event(), list[str]()
+    notified, names = threading.Event(), list[str]()
 
     def overdue() -> None:
         names.append(threading.current_thread().name)
-        told.set()
+        notified.set()
 
     def handler(event: Envelope, session: Session) -> None:
         reader, writer = os.pipe()
-        threading.Thread(target=lambda: (told.wait(30), os.write(writer, b"x"))).start()
+        threading.Thread(target=lambda: (notified.wait(30), os.write(writer, b"x"))).start()
         os.read(reader, 1)
 
     with pytest.raises(HandlerTimeout):
@@ -198,11 +198,11 @@ def test_uninterruptible_handler_is_overdue(call: CallHandler, monkeypatch: pyte
 
 
 def test_interrupted_handler_is_not_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[int] = []
+    notified: list[int] = []
     for handler in (sleeps_in_sql, spins, awaits):
         with pytest.raises(HandlerTimeout):
-            call(handler, timeout_seconds=0.05, overdue=lambda: told.append(1))
-    assert told == []
+            call(handler, timeout_seconds=0.05, overdue=lambda: notified.append(1))
+    assert notified == []
 
 
 def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine: sqlalchemy.Engine) -> None:
@@ -344,7 +344,7 @@ def test_uninterruptible_handler_records_a_timeout_and_exits(database_url: str, 
         ("0199a0a0-0000-7000-8000-000000000001", "applied"),
         ("0199a0a0-0000-7000-8000-000000000002", "waiting"),
     ]
-    assert _hangs(database_url).returncode == 0  # delivered again: it waits, and is not called before it is due
+    assert _hangs(database_url).returncode == 0  # redelivery does not run the retry early
 
 
 def test_uninterruptible_batch_handler_records_no_failure(database_url: str, engine: sqlalchemy.Engine) -> None:
@@ -368,7 +368,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
 
     Retries complete every event, and five later events are applied normally.
     """
-    chance, started, out_of_step = random.Random(80), list[uuid.UUID](), list[str]()
+    chance, started, mismatches = random.Random(80), list[uuid.UUID](), list[str]()
     delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(120, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
     limit = {"timeout_seconds": 15 * delay}
@@ -381,7 +381,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
 
     def answered(sent: str, got: object) -> None:
         if got != sent:
-            out_of_step.append(f"{sent}: {got}")
+            mismatches.append(f"{sent}: {got}")
 
     @consumer.on("plain", **limit)
     def plain(event: Envelope, session: Session) -> None:
@@ -408,14 +408,16 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             await asyncio.sleep(0)
         (await session.get_one(Account, event.key, with_for_update=True)).balance += event.payload
 
-    with RelayHarness(database_url, redis_url, prefix) as bench, Proxy(port_of(database_url)) as proxy:
+    with RelayHarness(database_url, redis_url, prefix) as harness, Proxy(port_of(database_url)) as proxy:
         proxy.delay_seconds = delay
-        bench.db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance integer)")
-        bench.db.execute("INSERT INTO accounts SELECT 'k' || i, 0 FROM generate_series(0, 19) i UNION VALUES ('A', 0)")
-        bench.db.execute("CREATE TABLE effects (event_id uuid, amount integer)")
+        harness.db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance integer)")
+        harness.db.execute(
+            "INSERT INTO accounts SELECT 'k' || i, 0 FROM generate_series(0, 19) i UNION VALUES ('A', 0)"
+        )
+        harness.db.execute("CREATE TABLE effects (event_id uuid, amount integer)")
         for n in range(number):
-            bench.write(type=("plain", "raw", "async")[n % 3], payload=1, key=f"k{n % 20}")
-        relay = bench.relay()
+            harness.write(type=("plain", "raw", "async")[n % 3], payload=1, key=f"k{n % 20}")
+        relay = harness.relay()
         drain(relay)
         settings = ConsumerSettings(
             database_url=through(proxy, database_url), redis_url=redis_url, key_prefix=prefix, batch_size=5,  # type: ignore[arg-type]
@@ -423,48 +425,48 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
         )  # fmt: skip
 
         def applied() -> int:
-            return int(bench.one("SELECT count(*) FROM effects"))
+            return int(harness.one("SELECT count(*) FROM effects"))
 
         def sessions(state: str = "%") -> int:
             return int(
-                bench.one(
+                harness.one(
                     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
                     "AND application_name LIKE '%%consumer kinds' AND state LIKE %s",
                     state,
                 )
             )
 
-        for last in (number // 3, 2 * number // 3, number):  # twice it is stopped in the middle
-            crew = WorkerPool(consumer, settings, allocate_states(4))
-            thread = threading.Thread(target=crew.run)
+        for last in (number // 3, 2 * number // 3, number):  # interrupt two runs
+            worker_pool = WorkerPool(consumer, settings, allocate_states(4))
+            thread = threading.Thread(target=worker_pool.run)
             thread.start()
             try:
                 eventually(lambda: applied() >= last, 60)  # noqa: B023
                 if last == number:
-                    bench.write(5, type="async", payload=50)
+                    harness.write(5, type="async", payload=50)
                     drain(relay)
                     eventually(lambda: applied() == number + 5)
-                    eventually(lambda: not bench.one("SELECT count(*) FROM message_failures"))
-                    eventually(lambda: bench.redis.xpending(bench.key(), "kinds")["pending"] == 0)
-                    eventually(lambda: not sessions("idle in%") and not held(crew))  # noqa: B023
+                    eventually(lambda: not harness.one("SELECT count(*) FROM message_failures"))
+                    eventually(lambda: harness.redis.xpending(harness.key(), "kinds")["pending"] == 0)
+                    eventually(lambda: not sessions("idle in%") and not held(worker_pool))  # noqa: B023
             finally:
-                crew.stop()
+                worker_pool.stop()
                 thread.join(30)
             assert not thread.is_alive()
-            assert held(crew) == 0
+            assert held(worker_pool) == 0
             eventually(lambda: not sessions("idle in%"), 2)
             eventually(lambda: not sessions())
-        assert out_of_step == []
-        assert len(started) > 1.2 * (number + 5), "many have not come to their end"
-        assert bench.one("SELECT balance FROM accounts WHERE id = 'A'") == 250
-        assert bench.one("SELECT sum(balance) FROM accounts") == number + 250
-        assert set(bench.effects().values()) == {1}
-        assert bench.one("SELECT count(*), count(*) FILTER (WHERE outcome = 'applied') FROM processed_messages") == (
+        assert mismatches == []
+        assert len(started) > 1.2 * (number + 5), "many calls must have been interrupted"
+        assert harness.one("SELECT balance FROM accounts WHERE id = 'A'") == 250
+        assert harness.one("SELECT sum(balance) FROM accounts") == number + 250
+        assert set(harness.effects().values()) == {1}
+        assert harness.one("SELECT count(*), count(*) FILTER (WHERE outcome = 'applied') FROM processed_messages") == (
             number + 5, number + 5,
         )  # fmt: skip
-        assert bench.dead() == 0
+        assert harness.dead() == 0
 
 
-def held(crew: WorkerPool) -> int:
+def held(worker_pool: WorkerPool) -> int:
     """Count checked-out connections."""
-    return sum(worker._engine.pool.checkedout() for worker in crew._workers)  # type: ignore[attr-defined]
+    return sum(worker._engine.pool.checkedout() for worker in worker_pool._workers)  # type: ignore[attr-defined]

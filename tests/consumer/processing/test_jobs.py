@@ -122,7 +122,7 @@ def drain(worker: Worker, done: Callable[[], bool]) -> None:
     eventually(lambda: worker.run_once() is not None and done())
 
 
-# --- how they end --------------------------------------------------------------------------------------------------
+# --- outcomes --------------------------------------------------------------------------------------------------------
 
 
 def test_job_result_survives_an_outage_at_the_barrier(
@@ -213,22 +213,22 @@ def test_result_is_reported_after_a_redis_outage_unless_the_worker_dies(
     """The work is done once in either case."""
     consumer, ran = mailer(), []
     consumer.job("send")(lambda job, session: ran.append(job.id) or "done")  # type: ignore[func-returns-value]
-    told, worker = queue.put(), start(consumer)
+    reported_job, worker = queue.put(), start(consumer)
     queue.acks_fail = 2
     for _ in range(2):
         with pytest.raises(TransportUnavailable):
             eventually(worker.run_once)
-    drain(worker, lambda: told in queue.settled)
-    assert queue.settled[told] == [Settled("completed", b'"done"')]
+    drain(worker, lambda: reported_job in queue.settled)
+    assert queue.settled[reported_job] == [Settled("completed", b'"done"')]
 
     lost = queue.put()
     queue.acks_fail = 100
     with pytest.raises(TransportUnavailable):
         eventually(worker.run_once)
-    queue.acks_fail = 0  # and it dies before it tries again
+    queue.acks_fail = 0  # the worker dies before retrying
     drain(start(consumer, claim_seconds=0.05), lambda: lost in queue.settled)
     assert queue.settled[lost] == [Settled("completed")]
-    assert ran == [told, lost]
+    assert ran == [reported_job, lost]
 
 
 @pytest.mark.parametrize("result", [{1, 2}, float("nan"), {"at": object()}, {"deep": [[[b"x"]]]}])
@@ -290,7 +290,7 @@ def test_failed_status_update_does_not_block_jobs(
 
 
 def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], database_url: str) -> None:
-    """Its receipt has another token each time."""
+    """Each delivery has a different receipt token."""
     engine = connections.engine(database_url, "handlers")
     processor = Processor(mailer(), engine)
     name = str(uuid7())
@@ -301,7 +301,7 @@ def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], data
     engine.dispose()
 
 
-# --- how many at once ----------------------------------------------------------------------------------------------
+# --- batch sizes -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -381,7 +381,7 @@ def test_slow_job_that_loses_its_connection_does_not_block_others(
     )
 
 
-def test_of_several_queues_one_job_at_a_time_is_claimed(
+def test_jobs_are_claimed_singly_from_multiple_queues(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
     names = ["mail", "sms", "push"]
@@ -416,18 +416,18 @@ def test_cancellation_survives_redis_data_loss(
     """This includes jobs that are not yet published or are already claimed."""
     consumer, ran = mailer(), list[uuid.UUID]()
     consumer.job("send")(lambda job, session: ran.append(job.id))
-    job, on_its_way = uuid7(), uuid7()
+    job, unpublished = uuid7(), uuid7()
     queue.status[job] = "delayed"
     assert cancelled(job) == Cancelled("cancelled", "delayed")
     assert cancelled(job) == Cancelled("cancelled", "cancelled")
     queue.fails = True
-    assert cancelled(on_its_way) == Cancelled("cancelled")  # Redis need not know
-    for each in (job, on_its_way):
+    assert cancelled(unpublished) == Cancelled("cancelled")  # without updating Redis
+    for each in (job, unpublished):
         queue.put(id=each)
     good = queue.put()
     drain(start(consumer), lambda: good in queue.settled)
     assert ran == [good]
-    assert queue.settled[job] == queue.settled[on_its_way] == [Settled("cancelled")]
+    assert queue.settled[job] == queue.settled[unpublished] == [Settled("cancelled")]
 
 
 def test_retry_can_be_cancelled_even_when_leased(
@@ -473,7 +473,7 @@ def test_finished_job_cannot_be_cancelled(
 
 
 @pytest.mark.parametrize("waited", [False, True])
-def test_a_job_that_runs_cannot_be_cancelled_and_is_done_once(
+def test_running_job_cannot_be_cancelled_and_runs_once(
     db: psycopg.Connection[Any],
     queue: RecordingQueue,
     start: Callable[..., Worker],

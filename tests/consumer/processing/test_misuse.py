@@ -113,7 +113,7 @@ def test_a_statement_that_ends_the_transaction_is_refused(
 
 
 @pytest.mark.timeout(20)
-def test_many_comments_before_a_statement_cost_nothing(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_many_leading_comments_are_scanned_efficiently(database: Database, engine: sqlalchemy.Engine) -> None:
     consumer = bad(lambda event, connection: connection.execute("/* a */" * 200 + "SELECT 1"), raw=True)
     assert Processor(consumer, engine).process(three()) == [APPLIED] * 3
 
@@ -142,7 +142,7 @@ ENDINGS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.parametrize("raw", [False, True], ids=["session", "raw"])
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
-def test_the_statement_commit_loses_no_other_event(
+def test_commit_statement_loses_no_other_event(
     ending: Callable[[Any], Any], raw: bool, database: Database, engine: sqlalchemy.Engine,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -188,7 +188,7 @@ def test_the_statement_commit_loses_no_other_event(
 @pytest.mark.parametrize(
     "statements", [["SELECT 1; ROLLBACK"], ["SELECT 1; ROLLBACK", "SELECT 1"], ["SELECT 1; ROLLBACK AND CHAIN"]]
 )
-def test_the_statement_rollback_applies_nothing(
+def test_rollback_statement_applies_nothing(
     statements: list[str], database: Database, engine: sqlalchemy.Engine
 ) -> None:
     consumer = bad(lambda event, session: [session.execute(text(statement)) for statement in statements])
@@ -212,7 +212,7 @@ def test_savepoints_and_settings_do_not_end_the_transaction(database: Database, 
         credit(event, session)
 
     assert Processor(bad(handler), engine).process(three()) == [APPLIED] * 3
-    with engine.connect() as connection:  # the mark has gone with the transaction
+    with engine.connect() as connection:  # the marker is local to the transaction
         assert connection.execute(text("SHOW application_name")).scalar() == "handlers"
 
 
@@ -226,7 +226,7 @@ def test_row_factory_does_not_break_deduplication(database: Database, engine: sq
     processor, before = Processor(bad(rows_as_dicts, raw=True), engine), deliveries(entry(subject="A"))
     assert processor.process(before) == [APPLIED]
     assert processor.process(deliveries(entry("bad"))) == [APPLIED]
-    with engine.connect() as connection:  # of a thread that has not ended, say
+    with engine.connect() as connection:  # for example, from a leftover thread
         driver_connection(connection).row_factory = dict_row
     assert processor.process(before) == [DUPLICATE]
     assert (database.effects, database.processed) == (1, {"applied": 2})

@@ -122,7 +122,7 @@ def test_stopping_leaves_retries_scheduled(database: Database, engine: sqlalchem
     assert database.one("SELECT count(*) FROM public.message_failures") == 0
 
 
-def test_an_event_counts_once_for_each_consumer_name(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_event_is_applied_once_per_consumer_name(database: Database, engine: sqlalchemy.Engine) -> None:
     batch = deliveries(entry(), entry())
     assert Processor(wallet(), engine).process(batch) == [APPLIED, APPLIED]
     assert Processor(wallet(name="mailer"), engine).process(batch) == [APPLIED, APPLIED]
@@ -284,7 +284,7 @@ def test_o_93_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.En
     consumer, seen = wallet(), []
     consumer.on("opaque")(lambda event, session: seen.append(event.payload))
     assert Processor(consumer, engine).process(batch) == [DEAD, APPLIED, APPLIED, DEAD, DEAD, APPLIED]
-    assert seen == [pickled, pickled]  # bytes, as they came
+    assert seen == [pickled, pickled]  # the original bytes
     assert database.effects == 1
     assert not marker.exists()
 
@@ -293,7 +293,7 @@ def test_o_93_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.En
 def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
     batch_size: int, database: Database, start: Callable[..., Worker]
 ) -> None:
-    """The event without a version is dead here with a ledger row of its own, so that there are 6 of them and not 5."""
+    """The unversioned event is dead-lettered and also has a ledger row, which makes 6 rows rather than 5."""
     transport = MemoryTransport()
     for version, name in [(5, "E"), (3, "C"), (7, "G"), (6, "F"), (7, "X"), (None, "N")]:
         transport.add(TOPIC, entry("renamed", {"name": name}, version=version))
@@ -414,6 +414,6 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     assert ended == {APPLIED: 2 * total, DUPLICATE: 2 * total}
     assert database.effects == total
     assert set(database.all("SELECT balance, version FROM public.accounts")) == {(rounds, rounds - 1)}
-    # Their counters are complete once they have gone.
+    # Backend statistics are complete once the sessions have ended.
     eventually(lambda: not database.one("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'deadlock?'"))
     assert database.one("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0

@@ -89,8 +89,8 @@ def test_unknown_type_is_logged_once(
         PARKED,
     ]
     processor.process(deliveries(entry("B"), first=5))
-    told = [record.getMessage()[:18] for record in caplog.records if getattr(record, "action", "") == "no_handler"]
-    assert told == ["no handler for 'B'", "no handler for 'C'"]
+    messages = [record.getMessage()[:18] for record in caplog.records if getattr(record, "action", "") == "no_handler"]
+    assert messages == ["no handler for 'B'", "no handler for 'C'"]
     processor.reporter._unknown_types.update(map(str, range(1000)))  # a producer sends arbitrary types
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
@@ -166,7 +166,7 @@ def test_next_wakes_only_consecutive_versions(database: Database, engine: sqlalc
     assert applied(database) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_next_waits_for_one_that_fails(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_next_waits_for_a_failing_version(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = SequenceHandler()
     handler.bad = {2}
     processor = Processor(sequence(handler), engine)
@@ -211,7 +211,7 @@ def test_idle_sequence_survives_retention(database: Database, engine: sqlalchemy
     """Purging an applied version would create a gap. Keys with no applied version can be purged."""
     processor = Processor(sequence(SequenceHandler()), engine)
     assert processor.process(deliveries(step(1), step(2), step(7, key="B"))) == [APPLIED, APPLIED, PARKED]
-    database.connection.execute("DELETE FROM public.message_failures")  # that of B has gone by
+    database.connection.execute("DELETE FROM public.message_failures")  # remove B's parked event
     later = datetime.now(UTC) + timedelta(days=1)
     Ledger("ledger").cleanup.delete_expired(database.connection, later, 100)
     assert database.all("SELECT key FROM public.entity_versions") == ["A"]
@@ -249,7 +249,9 @@ def test_next_needs_a_key_and_a_version(
     assert database.dead == [reason]
 
 
-def test_two_processes_of_one_sequence(database: Database, database_url: str, start: Callable[..., Worker]) -> None:
+def test_concurrent_processes_leave_no_version_parked(
+    database: Database, database_url: str, start: Callable[..., Worker]
+) -> None:
     """Parking an early version and closing the gap are serialized, so no event stays parked."""
     transport = MemoryTransport()
     for n in (2, 1, 4, 3, 6, 5, 8, 7, 10, 9):

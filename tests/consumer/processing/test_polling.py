@@ -25,11 +25,11 @@ from tests.support.wallet import TOPIC, Database, entry, rename, wallet
 class CallRecordingTransport(MemoryTransport):
     """Records calls in order. Scanning pending deliveries takes a configurable time."""
 
-    def __init__(self, look_seconds: float = 0.0) -> None:
+    def __init__(self, scan_seconds: float = 0.0) -> None:
         super().__init__()
         self.asked: list[str] = []
         self._look = threading.Event()
-        self._look_seconds = look_seconds
+        self._scan_seconds = scan_seconds
 
     def read(self, *arguments: Any) -> list[Delivery]:
         found = super().read(*arguments)
@@ -37,7 +37,7 @@ class CallRecordingTransport(MemoryTransport):
         return found
 
     def claim(self, *arguments: Any) -> Claim:
-        self._look.wait(self._look_seconds)  # never set; simulates latency
+        self._look.wait(self._scan_seconds)  # never set; simulates latency
         found = super().claim(*arguments)
         if arguments[2] == TOPIC:  # not the replay stream
             self.asked.append(f"claim {len(found.deliveries)}")
@@ -60,19 +60,19 @@ def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, star
     assert transport.asked == ["claim 2", "read 2"] * 4
 
 
-@pytest.mark.parametrize(("look_seconds", "most"), [(0.0, 1000), (0.05, 2)])
+@pytest.mark.parametrize(("scan_seconds", "most"), [(0.0, 1000), (0.05, 2)])
 def test_long_pending_lists_are_scanned_less_often(
-    look_seconds: float, most: int, database: Database, start: Callable[..., Worker]
+    scan_seconds: float, most: int, database: Database, start: Callable[..., Worker]
 ) -> None:
     """A 50 ms scan delays the next one by 2.5 s instead of 20 ms."""
-    transport = CallRecordingTransport(look_seconds)
+    transport = CallRecordingTransport(scan_seconds)
     worker = start(wallet(), transport, claim_seconds=60)
     for _ in range(50):
         worker.run_once()
-    looks = [asked for asked in transport.asked if asked.startswith("claim")]
-    assert len(transport.asked) - len(looks) == 50
-    assert len(looks) <= most
-    assert len(looks) > 10 or most == 2
+    scans = [asked for asked in transport.asked if asked.startswith("claim")]
+    assert len(transport.asked) - len(scans) == 50
+    assert len(scans) <= most
+    assert len(scans) > 10 or most == 2
 
 
 def test_batch_size_limits_a_group_across_lanes(database: Database, start: Callable[..., Worker]) -> None:

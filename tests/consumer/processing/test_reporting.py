@@ -86,10 +86,10 @@ def test_no_payload_is_logged(
     assert Processor(bad(handler), engine).process(batch) == [RETRY, RETRY]
     engine.dispose()
     assert "S3cr3t" not in caplog.text  # with the tracebacks
-    assert handler.__name__ in caplog.text  # where it happened
+    assert handler.__name__ in caplog.text  # the error location
 
 
-def test_a_dead_letters_line_names_the_event(
+def test_dead_letter_log_names_the_event(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     batch = deliveries(entry("renamed", {"name": "B"}, subject="acc-7"), entry("renamed", version=1, subject=None))

@@ -129,7 +129,7 @@ def test_failure_does_not_keep_its_batch_in_memory(database: Database, engine: s
     worker.run_once()
     gc.collect()
     gc.disable()
-    before = deliveries()  # those of other tests
+    before = deliveries()  # collect garbage from other tests
     try:
         for _ in range(5):
             for fields in (entry(), entry("bad"), *(entry() for _ in range(8))):
@@ -163,18 +163,18 @@ def test_repeated_failure_logs_are_rate_limited(
         outcomes += worker.run_once()
     worker.run_once()
 
-    told = [record for record in caplog.records if record.levelno >= logging.ERROR]
-    failed = [record for record in told if record.action == "handler_failed"]  # type: ignore[attr-defined]
-    dead = [record for record in told if record.action == "dead_letter"]  # type: ignore[attr-defined]
-    assert len(told) == len(failed) + len(dead)
+    error_records = [record for record in caplog.records if record.levelno >= logging.ERROR]
+    failed = [record for record in error_records if record.action == "handler_failed"]  # type: ignore[attr-defined]
+    dead = [record for record in error_records if record.action == "dead_letter"]  # type: ignore[attr-defined]
+    assert len(error_records) == len(failed) + len(dead)
     more = [getattr(record, "more", 0) for record in failed]
     assert (more[:3], sum(more)) == ([0, 0, 0], 47)
-    assert len(failed) < 10  # one for each round here
+    assert len(failed) < 10  # at most one per iteration
     line = shown("docs/operations/monitoring.md", "more").partition(": ")[2].partition("0197")[0]
     assert failed[-1].getMessage().startswith(line.replace("812", str(more[-1])).replace("payment.received", "bad"))
     assert [record.event_id for record in dead] == [fields[b"id"].decode() for fields in dying]  # type: ignore[attr-defined]
-    assert [record for record in told if record.exc_info] == [failed[0], dead[0]]
-    assert not [record for record in told if "\n" in record.getMessage()]
+    assert [record for record in error_records if record.exc_info] == [failed[0], dead[0]]
+    assert not [record for record in error_records if "\n" in record.getMessage()]
 
 
 def test_successful_retry_applies_the_event_once(database: Database, engine: sqlalchemy.Engine) -> None:
@@ -182,7 +182,7 @@ def test_successful_retry_applies_the_event_once(database: Database, engine: sql
     processor = Processor(fails(handler), engine)
     batch = deliveries(entry("bad"))
     assert processor.process(batch) == [RETRY]
-    assert processor.process(batch) == [DUPLICATE]  # it came once more, and waits
+    assert processor.process(batch) == [DUPLICATE]  # redelivered while its retry is pending
     handler.error = None
     assert again(processor, database) == [APPLIED]
     assert processor.process(batch) == [DUPLICATE]
@@ -293,7 +293,7 @@ def test_jitter_spreads_retries(database: Database, engine: sqlalchemy.Engine) -
     assert processor.process(deliveries(*(entry("bad") for _ in range(20)))) == [RETRY] * 20
     due = [when for (when,) in database.connection.execute("SELECT next_attempt_at FROM public.message_failures")]
     assert len({round(when.timestamp(), 2) for when in due}) > 15
-    assert max(due) - min(due) > timedelta(seconds=10), "of 25"
+    assert max(due) - min(due) > timedelta(seconds=10), "retries must spread over the 25 s jitter range"
 
 
 def test_retry_runs_once_when_due_across_processes(database: Database, start: Callable[..., Worker]) -> None:

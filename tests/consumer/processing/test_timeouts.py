@@ -46,7 +46,7 @@ def watchdog() -> Iterator[HandlerWatchdog]:
 
 
 @pytest.fixture
-def restless() -> Iterator[None]:
+def frequent_thread_switches() -> Iterator[None]:
     """Switch threads as often as possible to expose races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -97,7 +97,7 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
         return "done"
 
     lock = threading.RLock()
-    struck_ours = 0
+    stray_interrupts = 0
     for _ in range(rounds):
         duration = chance.uniform(0, 2 * seconds)
         end = time.perf_counter() + duration
@@ -113,21 +113,21 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
             for _ in range(50):  # the consumer's own code
                 sum(range(5))
         except _Interrupt:
-            struck_ours += 1
+            stray_interrupts += 1
         assert lock.acquire(blocking=False)
         lock.release()
-    assert struck_ours == 0
+    assert stray_interrupts == 0
     return ended
 
 
-@pytest.mark.usefixtures("restless")
+@pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 1000)
     assert min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("restless")
+@pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call_under_stress(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 10_000)
     assert min(ended[how] for how in ("done", "timeout", "interrupted", "its own")) > 50
@@ -185,17 +185,17 @@ def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
     assert taken == [True, True]
 
 
-@pytest.mark.usefixtures("restless")
+@pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupted_logging_does_not_block_other_threads(watchdog: HandlerWatchdog) -> None:
     log = logging.getLogger("tests.time_limits")
 
-    def chatter() -> None:
+    def log_repeatedly() -> None:
         while True:
             log.warning("still there")
 
     for _ in range(30):
         with pytest.raises(HandlerTimeout):
-            limited(watchdog, chatter, 0.005)
+            limited(watchdog, log_repeatedly, 0.005)
     other = threading.Thread(
         target=lambda: logging.getLogger("tests.time_limits.other").warning("from another thread"), daemon=True
     )
@@ -288,7 +288,7 @@ def test_discarded_interrupt_is_raised_again(watchdog: HandlerWatchdog, discarde
 
 
 def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
-    tidied: list[str] = []
+    cleaned_up: list[str] = []
 
     def work() -> None:
         try:
@@ -299,11 +299,11 @@ def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
             except LookupError:
                 spin(0.7)
             spin(0.7)
-            tidied.append("up")
+            cleaned_up.append("up")
 
     with pytest.raises(HandlerTimeout):
         limited(watchdog, work, 0.01)
-    assert tidied == ["up"]
+    assert cleaned_up == ["up"]
 
 
 def test_return_after_the_deadline_is_a_timeout(watchdog: HandlerWatchdog) -> None:
@@ -332,7 +332,7 @@ def test_previous_deadline_does_not_affect_the_next_call(watchdog: HandlerWatchd
 
 
 def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
-    """No thread is started or woken for each."""
+    """Individual calls neither start nor wake a thread."""
     threads = {thread.ident for thread in threading.enumerate()}
     for _ in range(1000):
         limited(watchdog, nothing, 30)
@@ -368,9 +368,9 @@ def test_garbage_collection_is_disabled_during_thread_inspection(monkeypatch: py
     try:
         gc.set_threshold(1)
         assert [[] for _ in range(99)]
-        assert collections, "there would be some"
-        looked = timeouts._inspect_threads(lambda: (collections.clear(), [[] for _ in range(99)], list(collections)))
-        assert looked[-1] == []
+        assert collections, "these allocations must normally trigger a collection"
+        inspected = timeouts._inspect_threads(lambda: (collections.clear(), [[] for _ in range(99)], list(collections)))
+        assert inspected[-1] == []
         assert gc.isenabled()
     finally:
         gc.set_threshold(*before)

@@ -165,7 +165,7 @@ def _batch_of_ten(
     return processor.process(batch), database.processed
 
 
-def test_o_38_an_integrity_error_caught_in_a_savepoint_is_fine(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_o_38_integrity_error_caught_in_a_savepoint_is_allowed(database: Database, engine: sqlalchemy.Engine) -> None:
     def handler(event: Envelope, session: Session) -> None:
         try:
             with session.begin_nested():
@@ -185,7 +185,7 @@ def test_o_38_an_integrity_error_caught_without_a_savepoint_fails_that_event_onl
         try:
             session.execute(text("INSERT INTO public.names VALUES (:n)"), {"n": event.payload["name"]})
         except IntegrityError:
-            credit  # what it wanted to do instead  # noqa: B018
+            credit  # the handler's fallback  # noqa: B018
 
     outcomes, processed = _batch_of_ten(database, engine, handler)
     assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 3 + [RETRY] + [APPLIED] * 3 + [DUPLICATE]
@@ -213,7 +213,7 @@ def event_with_amount(event: Envelope) -> Envelope:
     return Envelope(event.id, event.topic, event.type, b"", {"amount": "1.00"}, key=event.key)
 
 
-def test_pending_changes_are_flushed_so_that_the_right_event_is_named(
+def test_flush_error_is_attributed_to_its_event(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     started: list[str] = []
@@ -282,7 +282,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
         connection.execute("ANALYZE public.processed_messages")
 
     def scans() -> Any:
-        flush_statistics(database.connection)  # of what this connection itself has read
+        flush_statistics(database.connection)  # include this connection's scans
         database.connection.execute("SELECT pg_stat_clear_snapshot()")
         return database.one(
             "SELECT sum(seq_scan), sum(seq_tup_read), sum(idx_scan) FROM pg_stat_user_tables "
@@ -308,7 +308,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
 
 
 @pytest.mark.parametrize("schema", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c$"])
-def test_odd_schema_names(schema: str, empty_database_url: str) -> None:
+def test_unusual_schema_names(schema: str, empty_database_url: str) -> None:
     schemas.upgrade(empty_database_url, "consumer", schema=schema)
     engine = connections.engine(empty_database_url, "odd")
     database = Database(empty_database_url)
@@ -333,7 +333,7 @@ def test_odd_schema_names(schema: str, empty_database_url: str) -> None:
         count = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, "processed_messages"))
         assert database.connection.execute(count).fetchone() == (3,)
         in_public = database.all("SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1")
-        assert in_public == ["accounts", "effects", "names"]  # the test's own
+        assert in_public == ["accounts", "effects", "names"]  # only the test's tables
     finally:
         engine.dispose()
         database.connection.close()

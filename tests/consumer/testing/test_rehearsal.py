@@ -1,4 +1,4 @@
-"""The test kit and the worker on PostgreSQL and Redis, given the same deliveries, come to the same."""
+"""The test kit and a worker on PostgreSQL and Redis produce the same results from the same deliveries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TWICE = Retry(attempts=2, first_seconds=0.001, longest_seconds=0.001)
 
 
 def consumer() -> Consumer:
-    """Every kind of handler there is; what they do is written down in the table `effect`."""
+    """Return a consumer with every kind of handler. Each records its calls in the `effect` table."""
     made = Consumer("kit", topics=["t"], retry=_TWICE)
     failed: Counter[Any] = Counter()
 
@@ -69,7 +69,7 @@ def event(type: str, payload: Any = None, key: str | None = "k", version: int | 
 
 @dataclass
 class Ended:
-    """What there is to compare."""
+    """The final state to compare."""
 
     effects: list[tuple[Any, ...]]
     recorded: list[Any]
@@ -158,15 +158,15 @@ def scenario(name: str) -> list[Event]:
         return [*sets, sets[0], *newest, event("newest", key="l", version=1)]
     if name == "others":
         return [event("ignored"), event("nobody's"), event("misuse"), event("any"), event("nobody's", key=None)]
-    dice = random.Random(name)
+    rng = random.Random(name)
     made: list[Event] = []
-    while len(made) < 16:  # one read's, so that both sides have the same batch
-        type = dice.choice(["any", "impatient", "latest", "next", "set", "newest", "ignored", "nobody's", "misuse"])
-        payload = dice.choice([None, None, None, "flaky", "bad", "reject"])
-        if made and dice.random() < 0.2:
-            made.append(dice.choice(made))
+    while len(made) < 16:  # a single read, so that both sides get the same batch
+        type = rng.choice(["any", "impatient", "latest", "next", "set", "newest", "ignored", "nobody's", "misuse"])
+        payload = rng.choice([None, None, None, "flaky", "bad", "reject"])
+        if made and rng.random() < 0.2:
+            made.append(rng.choice(made))
         else:
-            made.append(event(type, payload, dice.choice("kl"), dice.randint(1, 4)))
+            made.append(event(type, payload, rng.choice("kl"), rng.randint(1, 4)))
     return made
 
 
@@ -180,11 +180,11 @@ def scenario(name: str) -> list[Event]:
 def test_rehearsal_matches_the_worker(name: str, database_url: str, redis_url: str, prefix: str) -> None:
     events = scenario(name)
     assert len(events) <= 16
-    parts = [events, [*events[:3], event("any"), *events[-3:]]]  # some of it comes again
+    parts = [events, [*events[:3], event("any"), *events[-3:]]]  # redeliver some events
     assert rehearsed(parts) == performed(parts, database_url, redis_url, prefix)
 
 
-def test_a_rehearsal_on_postgresql_has_its_effects_there(database_url: str) -> None:
+def test_rehearsal_writes_its_effects_to_postgresql(database_url: str) -> None:
     made = Consumer("kit", topics=["t"], retry=_TWICE)
 
     @made.on("raw", raw=True)

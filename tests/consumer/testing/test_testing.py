@@ -83,7 +83,7 @@ def test_order_is_random_and_reproducible_by_seed(wallet: Consumer, capsys: pyte
     assert "seed" not in capsys.readouterr().out
 
 
-def test_the_ledger_is_kept_from_one_call_to_the_next(wallet: Consumer) -> None:
+def test_ledger_persists_between_calls(wallet: Consumer) -> None:
     wallet.on("moved", order=Order.LATEST)(lambda event, session: None)
     rehearsal = Rehearsal(wallet)
     first, late, again = event("moved", version=5), event("moved", version=4), event("moved", version=6)
@@ -93,7 +93,7 @@ def test_the_ledger_is_kept_from_one_call_to_the_next(wallet: Consumer) -> None:
     assert result.outcome(event()) is None
 
 
-def test_a_sequence_is_applied_in_order_however_it_comes(wallet: Consumer) -> None:
+def test_sequence_is_applied_in_order_for_any_delivery_order(wallet: Consumer) -> None:
     seen: list[int | None] = []
     wallet.on("step", order=Order.NEXT)(lambda event, session: seen.append(event.version))
     rehearsal = Rehearsal(wallet)
@@ -121,7 +121,7 @@ def test_unhandled_event_is_reported_and_runs_once_handled(wallet: Consumer) -> 
     assert (result.outcome(odd), [w.event.type for w in result.waiting]) == ("applied", ["other"])
 
 
-def test_batches_come_as_lists_of_several_sizes(wallet: Consumer) -> None:
+def test_batch_sizes_vary(wallet: Consumer) -> None:
     sizes: list[int] = []
     wallet.on_batch("credited")(lambda events, session: sizes.append(len(events)))
     Rehearsal(wallet).deliver(*(event(payload=n) for n in range(50)), shuffled=False)
@@ -165,7 +165,7 @@ def test_failures_follow_the_retry_policy(wallet: Consumer) -> None:
     assert all(isinstance(f.error, ValueError) for f in result.failures)
     assert [(d.event.id, d.reason) for d in result.dead] == [(bad.id, "attempts")]
     assert "ValueError: bad" in str(result.dead[0].error)
-    assert tries.count("good") >= 1, "with a savepoint that was rolled back it may have run more than once"
+    assert tries.count("good") >= 1, "a savepoint rollback may repeat the call"
 
 
 def test_rejection_dead_letters_and_transient_error_waits(wallet: Consumer) -> None:
@@ -216,9 +216,7 @@ def test_events_are_recorded_in_postgresql_only(engine: sa.Engine) -> None:
 
 
 @pytest.mark.parametrize("kind", ["new", "same", "scoped"])
-def test_a_failed_handler_leaves_nothing_behind_and_the_others_stay(
-    wallet: Consumer, engine: sa.Engine, kind: str
-) -> None:
+def test_only_the_failed_handler_is_rolled_back(wallet: Consumer, engine: sa.Engine, kind: str) -> None:
     @wallet.on("credited")
     def credit(event: Any, session: Session) -> None:
         with session.begin_nested():
@@ -234,7 +232,7 @@ def test_a_failed_handler_leaves_nothing_behind_and_the_others_stay(
     result = Rehearsal(wallet, factory[kind]).deliver(*(event(payload=n) for n in range(9)), strict=False)
     wanted = [1, 2, 4, 5, 7, 8]
     assert effects(engine) == [("a", n) for n in wanted]
-    assert sorted(e.payload for e in result.recorded) == wanted, "and what it recorded is gone with it"
+    assert sorted(e.payload for e in result.recorded) == wanted, "its recorded events must be rolled back too"
     same.close()
 
 
@@ -262,13 +260,13 @@ def test_recorded_events_can_be_delivered_to_another_consumer(wallet: Consumer, 
     assert (receipt.source, receipt.headers) == ("wallet", {"traceparent": "00-1"})
 
 
-def test_sqlite_as_python_3_12_has_it_is_not_in_autocommit_mode() -> None:
+def test_sqlite_legacy_transaction_control_is_not_autocommit() -> None:
     refuse_autocommit(SimpleNamespace(autocommit=-1))  # sqlite3.LEGACY_TRANSACTION_CONTROL
     with pytest.raises(NoTransaction):
         refuse_autocommit(SimpleNamespace(autocommit=True))
 
 
-def test_the_users_own_connection_gets_no_listener_that_stays(wallet: Consumer, engine: sa.Engine) -> None:
+def test_no_listener_remains_on_the_user_connection(wallet: Consumer, engine: sa.Engine) -> None:
     wallet.on("credited")(lambda event, session: record(session, Event(topic="x", type="x", payload=1)))
     with engine.connect() as connection:
         rehearsal = Rehearsal(wallet, lambda: Session(connection))
@@ -278,7 +276,7 @@ def test_the_users_own_connection_gets_no_listener_that_stays(wallet: Consumer, 
 
 def test_commit_statement_is_refused(wallet: Consumer, engine: sa.Engine) -> None:
     @wallet.on("sneaky")
-    def sneaky(event: Any, session: Session) -> None:
+    def misusing_handler(event: Any, session: Session) -> None:
         session.connection().exec_driver_sql("COMMIT")
 
     with pytest.raises(HandlerMisuse):
@@ -337,7 +335,7 @@ def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
     assert sorted(map(str, fake.added)) == ["0", "raw"]
 
 
-def test_sessions_that_cannot_be_used_are_refused(wallet: Consumer, engine: sa.Engine) -> None:
+def test_unusable_sessions_are_rejected(wallet: Consumer, engine: sa.Engine) -> None:
     wallet.on("credited")(lambda event, session: None)
     wallet.on("raw", raw=True)(lambda event, connection: None)
     with pytest.raises(SettingsError, match="raw=True.*psycopg"):
@@ -349,7 +347,7 @@ def test_sessions_that_cannot_be_used_are_refused(wallet: Consumer, engine: sa.E
         Rehearsal(wallet, lambda: Session(nowhere)).deliver(event())
 
 
-def test_a_commit_that_fails_is_the_events_failure(wallet: Consumer) -> None:
+def test_failed_commit_fails_the_event(wallet: Consumer) -> None:
     engine = sa.create_engine("sqlite://")
     sa.event.listen(engine, "connect", lambda raw, _: raw.execute("PRAGMA foreign_keys = ON"))
     with engine.begin() as connection:
@@ -380,13 +378,13 @@ def test_failed_commit_rolls_everything_back(wallet: Consumer, engine: sa.Engine
     wallet.on("credited")(lambda event, session: add(session, event))
     result = Rehearsal(wallet, lambda: Refusing(engine)).deliver(*(event(payload=n) for n in range(3)), shuffled=False)
     assert result.outcomes == {"applied": 3}
-    assert effects(engine) == [("a", 0), ("a", 1), ("a", 2)], "and is run again, once"
+    assert effects(engine) == [("a", 0), ("a", 1), ("a", 2)], "the handler must run once more"
 
 
 # --- envelopes -----------------------------------------------------------------------------------------------------
 
 
-def test_an_envelope_is_what_a_handler_gets() -> None:
+def test_envelope_matches_the_delivered_event() -> None:
     at = datetime(2026, 3, 1, 12, 0, 0, 1, tzinfo=timezone(timedelta(hours=3)))
     made = Event(
         topic="wallets", type="credited", key="ä", version=3, time=at, headers={"traceparent": "00"}, source="/app",
@@ -400,17 +398,17 @@ def test_an_envelope_is_what_a_handler_gets() -> None:
     assert got.time.tzinfo == UTC
     assert got.data == made.data
     derived = envelope(Event(topic="wallets", type="x", payload=1, id=got.derived_id("x")))
-    assert derived.time is not None, "as what is recorded has one"
+    assert derived.time is not None, "recorded events always have a time"
 
 
-def test_an_envelope_has_a_payload_of_the_type_that_is_asked_for() -> None:
+def test_envelope_decodes_the_requested_payload_type() -> None:
     assert envelope(event(payload={"price": "0.10"}), Price).payload == Price(Decimal("0.10"))
     assert envelope(event(payload=5), int, delivery_count=2).payload == 5
     with pytest.raises(PayloadMismatch, match=r"payload\.price: Expected `decimal`, got `null`"):
         envelope(event(payload={"price": None}), Price)
 
 
-# --- handlers of all kinds -----------------------------------------------------------------------------------------
+# --- handler kinds ---------------------------------------------------------------------------------------------------
 
 
 @dataclass
@@ -456,7 +454,7 @@ def test_async_handler_receives_the_mock_unchanged(wallet: Consumer) -> None:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_time_out_is_a_failure_here_too(wallet: Consumer) -> None:
+def test_timeout_fails_the_event(wallet: Consumer) -> None:
     @wallet.on("credited", timeout_seconds=0.01)
     def credit(event: Any, session: Any) -> None:
         while True:
@@ -469,7 +467,7 @@ def test_a_time_out_is_a_failure_here_too(wallet: Consumer) -> None:
 # --- jobs ----------------------------------------------------------------------------------------------------------
 
 
-def test_jobs_are_rehearsed_also_those_that_a_handler_records_for_later() -> None:
+def test_jobs_are_rehearsed_including_delayed_jobs_from_handlers() -> None:
     """Events recorded by one consumer are delivered to the next."""
     wallet, mailer = Consumer("wallet", topics=["wallets"]), Consumer("mailer", queues=["mail"])
     sent: list[Any] = []
@@ -521,10 +519,10 @@ def test_jobs_are_retried_and_result_size_is_limited() -> None:
     result = Rehearsal(mailer).deliver(job, strict=False)
     assert result.outcome(job) == "applied"
     assert [failed.attempt for failed in result.failures] == [1]
-    assert result.returned == {}  # and no failure
+    assert result.returned == {}  # the job still succeeds
 
 
-def test_a_statement_that_a_handler_returns_is_executed(wallet: Consumer, engine: sa.Engine) -> None:
+def test_returned_statement_is_executed(wallet: Consumer, engine: sa.Engine) -> None:
     wallet.on("credited")(
         lambda event, _: Execute(
             sa.text("INSERT INTO effect VALUES (:key, :n)"), {"key": event.key, "n": event.payload}

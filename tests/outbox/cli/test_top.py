@@ -62,8 +62,8 @@ def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
     assert "more" in wide[-1]
     assert any("behind" in line and "entries" not in line for line in narrow), "low-priority columns are dropped"
 
-    away = harness.settings(database_url="postgresql://nobody@127.0.0.1:1/none")
-    screen.refresh(away, "public")
+    unreachable = harness.settings(database_url="postgresql://nobody@127.0.0.1:1/none")
+    screen.refresh(unreachable, "public")
     assert any(line.startswith("! refresh failed") for line in render(screen, 150, 24))
     assert any(line.startswith(f"{TOPIC} ") for line in render(screen, 150, 24)), "the last snapshot remains"
     screen.refresh(harness.settings(redis_url="redis://127.0.0.1:1/0"), "public")

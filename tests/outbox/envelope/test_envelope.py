@@ -217,7 +217,7 @@ def test_kinds_of_payload(payload: Any, value: Any) -> None:
         (Struct(Decimal(1), NAIVE, []), "payload.at"),
         (Struct(Decimal(1), AT, [Money(Decimal("sNaN"))]), "payload.items[0].amount"),
         ([Model.model_construct(amount=math.nan)], "payload[0].amount"),
-        (Struct(Decimal(1), AT, [object()]), "payload"),  # type: ignore[list-item]  # what is tested
+        (Struct(Decimal(1), AT, [object()]), "payload"),  # type: ignore[list-item]  # under test
     ],
 )
 def test_inside_a_typed_payload_the_path_is_named_too(payload: Any, field: str) -> None:

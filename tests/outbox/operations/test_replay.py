@@ -255,7 +255,7 @@ def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness) -> Non
     with opened(harness.settings()) as (store, connection, transport):
         steps = replay(store, connection, transport, harness.settings(), Selection())
         next(steps)
-        time.sleep(1)  # longer than what is left would take
+        time.sleep(1)  # longer than the remaining replay would take
         begun = time.monotonic()
         events = [step.events for step in steps]
     assert events[-1] == 2000

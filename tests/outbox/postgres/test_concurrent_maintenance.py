@@ -28,14 +28,14 @@ _SAMPLES = """
 
 
 @pytest.fixture
-def bench(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, redis_url, prefix) as made:
         yield made
 
 
 @pytest.mark.long
 @pytest.mark.timeout(500)
-def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) -> None:
+def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
     """Run for ten seconds instead of five minutes, at 50 events per second.
 
     Continuous cleanup without retention maximizes contention. Brief waits are expected, so only long ones count.
@@ -48,7 +48,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) 
         def guarded() -> None:
             try:
                 work()
-            except BaseException as error:  # shown by the test
+            except BaseException as error:  # reported by the test
                 failures.append(error)
 
         threads.append(threading.Thread(target=guarded))
@@ -57,43 +57,43 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(bench: RelayHarness) 
     with ExitStack() as stack:
         stack.callback(lambda: [thread.join(20) for thread in threads])
         stack.callback(stop.set)
-        bench.fill(5_000)
+        harness.fill(5_000)
         relays = [
-            bench.relay(partition_rows=1000, check_seconds=0.1, trim_seconds=0.2, stream_keep_seconds=0)
+            harness.relay(partition_rows=1000, check_seconds=0.1, trim_seconds=0.2, stream_keep_seconds=0)
             for _ in range(5)
         ]
         for relay in relays:
             stack.callback(relay.stop)
             run(relay.run)
         for _ in range(5):
-            run(lambda: _clean(bench, stop))
-        eventually(lambda: bench.one("SELECT count(*) FROM public.outbox_batch") > 0, 20)
-        before = bench.one(_DEADLOCKS)
+            run(lambda: _clean(harness, stop))
+        eventually(lambda: harness.one("SELECT count(*) FROM public.outbox_batch") > 0, 20)
+        before = harness.one(_DEADLOCKS)
         samples, until, due = [], time.monotonic() + fault_seconds(10, 300), time.monotonic()
         while time.monotonic() < until:
-            samples.append(bench.one(_SAMPLES))
+            samples.append(harness.one(_SAMPLES))
             if time.monotonic() >= due:
                 due += 1
-                bench.write(50)
-                bench.fill(1000)  # one partition more
+                harness.write(50)
+                harness.fill(1000)  # one more partition
             time.sleep(0.05)
         assert failures == []
         # A busy machine can spike one sample; a lock queue persists.
         assert sum(waiting > 2 for waiting, _ in samples) <= len(samples) / 20
         assert max(sessions for _, sessions in samples) <= 11 + len(threads)
-        eventually(lambda: set(bench.outbox()) <= set(bench.ids()), 20)
-    flush_statistics(bench.db)
-    assert bench.one(_DEADLOCKS) == before
+        eventually(lambda: set(harness.outbox()) <= set(harness.ids()), 20)
+    flush_statistics(harness.db)
+    assert harness.one(_DEADLOCKS) == before
     assert failures == []
 
 
 _DEADLOCKS = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()"
 
 
-def _clean(bench: RelayHarness, stop: Stop) -> None:
+def _clean(harness: RelayHarness, stop: Stop) -> None:
     """Run relay and consumer maintenance continuously on a separate connection."""
     store, ledger = Store(), Ledger("ledger")
-    with connections.connect(bench.database_url, "cleaner", autocommit=True) as connection:
+    with connections.connect(harness.database_url, "cleaner", autocommit=True) as connection:
         while not stop.is_set():
             store.partitions.create(connection, 1000, 3)
             if newest := store.batches.newest(connection):
@@ -106,11 +106,11 @@ def _clean(bench: RelayHarness, stop: Stop) -> None:
             time.sleep(0.01)
 
 
-def test_sampling_detects_a_blocked_session(bench: RelayHarness) -> None:
-    with psycopg.connect(bench.database_url) as held, psycopg.connect(bench.database_url) as waits:
+def test_sampling_detects_a_blocked_session(harness: RelayHarness) -> None:
+    with psycopg.connect(harness.database_url) as held, psycopg.connect(harness.database_url) as waits:
         held.execute("LOCK TABLE public.outbox")
         thread = threading.Thread(target=lambda: waits.execute("LOCK TABLE public.outbox"))
         thread.start()
-        eventually(lambda: bench.one(_SAMPLES)[0] == 1)
+        eventually(lambda: harness.one(_SAMPLES)[0] == 1)
         held.rollback()
         thread.join(10)

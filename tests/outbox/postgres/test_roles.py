@@ -45,8 +45,8 @@ class RoleEnvironment(RelayHarness):
         self.make_roles()
         for kind in KINDS:
             for number in (1, 2):
-                who = f"{self.name}_{kind}{number}"
-                self.db.execute(f"CREATE ROLE {who} LOGIN PASSWORD '{self.name}' IN ROLE {self.name}_{kind}")
+                login = f"{self.name}_{kind}{number}"
+                self.db.execute(f"CREATE ROLE {login} LOGIN PASSWORD '{self.name}' IN ROLE {self.name}_{kind}")
         self.db.execute(f"GRANT INSERT ON public.effects TO {self.name}_consumer")
 
     def make_roles(self) -> None:
@@ -55,14 +55,14 @@ class RoleEnvironment(RelayHarness):
             assert made.exit_code == 0, made.output
             self.db.execute(made.stdout)
 
-    def url(self, who: str) -> str:
+    def url(self, login: str) -> str:
         """Return the database URL for a user such as ``relay1``."""
         parts = urlsplit(self.database_url)
-        return parts._replace(netloc=f"{self.name}_{who}:{self.name}@{parts.hostname}:{parts.port}").geturl()
+        return parts._replace(netloc=f"{self.name}_{login}:{self.name}@{parts.hostname}:{parts.port}").geturl()
 
-    def may(self, who: str, statement: str) -> bool:
+    def may(self, login: str, statement: str) -> bool:
         """Return whether the role may execute the statement, and roll it back."""
-        with psycopg.connect(self.url(who)) as connection:
+        with psycopg.connect(self.url(login)) as connection:
             try:
                 connection.execute(statement)
             except psycopg.errors.InsufficientPrivilege:
@@ -71,11 +71,11 @@ class RoleEnvironment(RelayHarness):
                 connection.rollback()
         return True
 
-    def run(self, who: str, command: Any, *arguments: str) -> int:
+    def run(self, login: str, command: Any, *arguments: str) -> int:
         """Run a command as a user and return its exit code. Output is shown on failure."""
-        environment = {"DATABASE_URL": self.url(who), "REDIS_URL": self.redis_url, "OUTBOX_KEY_PREFIX": self.prefix}
+        environment = {"DATABASE_URL": self.url(login), "REDIS_URL": self.redis_url, "OUTBOX_KEY_PREFIX": self.prefix}
         ended = CliRunner().invoke(command, arguments, env=environment)
-        print(who, *arguments, ended.output, ended.exception)
+        print(login, *arguments, ended.output, ended.exception)
         return ended.exit_code
 
     def leave(self) -> None:
@@ -122,9 +122,9 @@ def test_roles_have_sufficient_privileges(role_env: RoleEnvironment) -> None:
     assert set(privilege_findings(found)) == {"sessions-hidden"}, "handlers do not see others' statements"
 
 
-def consumer_settings(role_env: RoleEnvironment, who: str, **options: Any) -> ConsumerSettings:
+def consumer_settings(role_env: RoleEnvironment, login: str, **options: Any) -> ConsumerSettings:
     return ConsumerSettings(
-        database_url=role_env.url(who),
+        database_url=role_env.url(login),
         redis_url=role_env.redis_url,
         key_prefix=role_env.prefix,
         block_seconds=0.01,
@@ -132,8 +132,8 @@ def consumer_settings(role_env: RoleEnvironment, who: str, **options: Any) -> Co
     )
 
 
-def consume(role_env: RoleEnvironment, who: str, consumer: Consumer = ledger) -> None:
-    worker = Worker(consumer, consumer_settings(role_env, who))
+def consume(role_env: RoleEnvironment, login: str, consumer: Consumer = ledger) -> None:
+    worker = Worker(consumer, consumer_settings(role_env, login))
     try:
         while worker.run_once():
             pass
@@ -171,7 +171,7 @@ def test_partitions_are_owned_by_the_shared_role(role_env: RoleEnvironment) -> N
 
 
 def partitions(role_env: RoleEnvironment, table: str) -> dict[str, str]:
-    """Names and owners."""
+    """Return partition names and owners."""
     return dict(
         role_env.db.execute(
             "SELECT c.relname, c.relowner::regrole::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid "
@@ -223,17 +223,17 @@ REFUSED = {
 
 
 def test_roles_have_no_excess_privileges(role_env: RoleEnvironment) -> None:
-    if role_env.db.info.server_version < 150_000:  # as docs/operations/roles.md says
+    if role_env.db.info.server_version < 150_000:  # see docs/operations/roles.md
         role_env.db.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
-    for kind, wishes in REFUSED.items():
-        assert [what for what, statement in wishes.items() if role_env.may(f"{kind}1", statement)] == [], kind
+    for kind, forbidden in REFUSED.items():
+        assert [what for what, statement in forbidden.items() if role_env.may(f"{kind}1", statement)] == [], kind
     role_env.db.execute(f"GRANT {role_env.name}_writer TO {role_env.name}_consumer1")
-    assert role_env.may("consumer1", REFUSED["consumer"]["record"]), "a consumer that records gets both"
+    assert role_env.may("consumer1", REFUSED["consumer"]["record"]), "recording requires both roles"
     assert not role_env.may("consumer1", REFUSED["consumer"]["read the outbox"])
     role_env.db.execute(f"GRANT ALL ON public.outbox_batch TO {role_env.name}_monitor")
     assert role_env.may("monitor1", "DELETE FROM public.outbox_batch")
     role_env.make_roles()
-    assert not role_env.may("monitor1", "DELETE FROM public.outbox_batch"), "run again, it takes what is too much"
+    assert not role_env.may("monitor1", "DELETE FROM public.outbox_batch"), "a second run revokes excess privileges"
 
 
 def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) -> None:
@@ -248,7 +248,7 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
     consume(role_env, "consumer1")
     consume(role_env, "consumer1", clerk)
     drain(publisher)
-    looks = [
+    command_lines = [
         (app, "status"),
         (app, "queues"),
         (app, "trace", first),
@@ -265,13 +265,13 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
         (consumer_app, "jobs", "cancel", ledger.name, str(later.id)),
         (app, "replay", "--yes"), (app, "drop-group", ledger.name, "--yes", "--force"),
     ]  # fmt: skip
-    for who in ("monitor1", "operator1"):
-        assert [look[1:] for look in looks if role_env.run(who, *look) != 0] == []
+    for login in ("monitor1", "operator1"):
+        assert [command_line[1:] for command_line in command_lines if role_env.run(login, *command_line) != 0] == []
     assert [act[1:] for act in acts[:4] if role_env.run("monitor1", *act) == 0] == []
     assert [act[1:] for act in acts if role_env.run("operator1", *act) != 0] == []
 
 
-@pytest.mark.parametrize("version", sorted(postgres_servers()))  # roles have other rules from 16 on
+@pytest.mark.parametrize("version", sorted(postgres_servers()))  # role rules changed in PostgreSQL 16
 def test_database_owner_can_create_roles_and_still_migrate(
     version: str, own_postgres: Callable[..., PostgresServer]
 ) -> None:
@@ -289,8 +289,8 @@ def test_database_owner_can_create_roles_and_still_migrate(
         dba.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         for command in (app, consumer_app) * 2:
             dba.execute(CliRunner().invoke(command, ["roles", "--schema", name]).stdout)
-        told = [notice for notice in notices if notice and "superuser" in notice]
-        assert len(told) == (0 if dba.info.server_version < 160000 else 10)
+        superuser_notices = [notice for notice in notices if notice and "superuser" in notice]
+        assert len(superuser_notices) == (0 if dba.info.server_version < 160000 else 10)
         table = sql.Identifier(name, "outbox")
         dba.execute(sql.SQL("ALTER TABLE {} ADD COLUMN later text").format(table))
         page = (ROOT / "docs/operations/roles.md").read_text()

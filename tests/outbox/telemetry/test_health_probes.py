@@ -30,7 +30,7 @@ class ProbedProcess:
         settings = {f"{name}_HTTP_PORT": str(self.port), f"{name}_STANDSTILL_SECONDS": str(stall_seconds)}
         self.process: Process = site.run(*command, **settings | environment)
 
-    def wait_for(self, status: str, why: str = "") -> None:
+    def wait_for(self, status: str, expected_reason: str = "") -> None:
         """Wait until the first unhealthy loop has this status and reason (or all are ok), and both probes agree."""
         codes = {"ok": (200, 200), "waits": (200, 503), "stands still": (503, 503)}[status]
 
@@ -40,10 +40,10 @@ class ProbedProcess:
             return (
                 (live, ready) == codes
                 and unhealthy["status"] == status
-                and re.search(why, unhealthy["why"]) is not None
+                and re.search(expected_reason, unhealthy["why"]) is not None
             )
 
-        eventually(matches, message=f"{status}: {why}", ignoring=(OSError,))
+        eventually(matches, message=f"{status}: {expected_reason}", ignoring=(OSError,))
 
 
 RELAY = ("outbox", "relay")
@@ -90,8 +90,8 @@ def test_o_96_unloadable_scripts_fail_readiness(site: ConsumerHarness) -> None:
     site.redis.execute_command("ACL", "SETUSER", "default", "-eval", "-script|load")
     site.redis.script_flush()
     site.record(1)
-    for probed, why in processes.items():
-        probed.wait_for("waits", why)
+    for probed, expected_reason in processes.items():
+        probed.wait_for("waits", expected_reason)
     site.redis.execute_command("ACL", "SETUSER", "default", "+eval", "+script|load")
     for probed in processes:
         probed.wait_for("ok")
@@ -108,10 +108,13 @@ def test_o_96_unresponsive_connections_are_reported(site: ConsumerHarness) -> No
         ]
         for probed in processes:
             probed.wait_for("ok")
-        for proxy, status, why in ((redis, "waits", "^Redis"), (postgres, "stands still", "server response")):
+        for proxy, status, expected_reason in (
+            (redis, "waits", "^Redis"),
+            (postgres, "stands still", "server response"),
+        ):
             proxy.deaf = True
             for probed in processes:
-                probed.wait_for(status, why)
+                probed.wait_for(status, expected_reason)
             proxy.deaf = False
             proxy.cut()
             for probed in processes:

@@ -50,7 +50,7 @@ def test_o_95_registered_password_is_redacted_in_every_encoding(address: object)
         json.dumps({"pw": PASSWORD}),
         "S3cr3t!%2540",
     ]
-    assert all("S3cr3t" in redact(text) for text in texts), "nobody has told of it"
+    assert all("S3cr3t" in redact(text) for text in texts), "the secret is not registered yet"
     address()  # type: ignore[operator]
     assert [text for text in texts if "S3cr3t" in redact(text)] == []
 

@@ -32,8 +32,8 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
     query's result.
     """
     chance = random.Random(49)
-    with Proxy(port_of(database_url)) as proxy, RelayHarness(database_url, redis_url, prefix) as bench:
-        bench.db.execute(TABLES + "; CREATE TABLE public.orders (event_id uuid PRIMARY KEY, n int)")
+    with Proxy(port_of(database_url)) as proxy, RelayHarness(database_url, redis_url, prefix) as harness:
+        harness.db.execute(TABLES + "; CREATE TABLE public.orders (event_id uuid PRIMARY KEY, n int)")
         proxy.delay_seconds = 0.1
         url = through(proxy, database_url).replace("postgresql://", "postgresql+psycopg://")
         committed: set[str] = set()
@@ -73,12 +73,12 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
             "SELECT count(*) FROM pg_stat_activity "
             "WHERE state LIKE 'idle in transaction%%' AND datname = current_database()"
         )
-        eventually(lambda: bench.one(idle_query) == 0)
-        recorded = {str(row[0]) for row in bench.db.execute("SELECT event_id FROM public.outbox")}
-        assert recorded == {str(row[0]) for row in bench.db.execute("SELECT event_id FROM public.orders")}
+        eventually(lambda: harness.one(idle_query) == 0)
+        recorded = {str(row[0]) for row in harness.db.execute("SELECT event_id FROM public.outbox")}
+        assert recorded == {str(row[0]) for row in harness.db.execute("SELECT event_id FROM public.orders")}
         assert committed <= recorded
         assert 200 <= len(committed) < 320
-        relay = bench.relay()
+        relay = harness.relay()
         settings = ConsumerSettings(
             database_url=database_url, redis_url=redis_url, key_prefix=prefix, block_seconds=0.05  # type: ignore[arg-type]
         )  # fmt: skip
@@ -87,11 +87,11 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
         def applied() -> bool:
             relay.run_once()
             worker.run_once()
-            return bench.one("SELECT count(*) FROM public.processed_messages") == len(recorded)
+            return harness.one("SELECT count(*) FROM public.processed_messages") == len(recorded)
 
         eventually(applied)
         worker.close()
-        assert bench.one("SELECT count(*), count(DISTINCT event_id) FROM public.effects") == (len(recorded),) * 2
+        assert harness.one("SELECT count(*), count(DISTINCT event_id) FROM public.effects") == (len(recorded),) * 2
 
 
 @pytest.mark.long
@@ -99,21 +99,21 @@ def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str
     """psycopg-pool is not used, and connections that close while idle are replaced."""
     program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
-    with RelayHarness(database_url, redis_url, prefix) as bench:
-        bench.db.execute(TABLES)
-        relay = bench.relay()
+    with RelayHarness(database_url, redis_url, prefix) as harness:
+        harness.db.execute(TABLES)
+        relay = harness.relay()
         settings = ConsumerSettings(
             database_url=database_url, redis_url=redis_url, key_prefix=prefix, block_seconds=0.05  # type: ignore[arg-type]
         )  # fmt: skip
         worker = Worker(wallet(), settings)
         for number in (5, 10):  # F5, and again after all of them are gone
-            bench.write(5, payload={"amount": "50.00"})
+            harness.write(5, payload={"amount": "50.00"})
 
             def applied(number: int = number) -> bool:
                 for run_once in (relay.run_once, worker.run_once):
                     with suppress(Exception):
                         run_once()
-                return bench.one("SELECT count(*) FROM public.effects") == number
+                return harness.one("SELECT count(*) FROM public.effects") == number
 
             eventually(applied)
             with psycopg.connect(database_url, autocommit=True) as outside:
@@ -122,4 +122,4 @@ def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str
                     WHERE datname = current_database() AND application_name ~ '^(consumer|outbox)'
                 """)
         worker.close()
-        assert bench.one("SELECT balance FROM public.accounts") == 500
+        assert harness.one("SELECT balance FROM public.accounts") == 500

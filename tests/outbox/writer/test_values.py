@@ -22,7 +22,7 @@ KOLKATA = timezone(timedelta(hours=5, minutes=30))
 
 
 def delivered(url: str, events: list[Event], time_zone: str = "UTC") -> list[Envelope]:
-    """Record the events, read them as the relay does, publish them, and decode what a group receives."""
+    """Record the events, read and publish them as the relay does, and decode a group's deliveries."""
     with psycopg.connect(url, options=f"-c TimeZone={time_zone}") as connection:
         record(connection, *events)
     store = Store()

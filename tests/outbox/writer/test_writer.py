@@ -143,7 +143,7 @@ async def test_a_refusal_leaves_the_transaction_usable(doing: Doing, url: str) -
     with pytest.raises(InvalidEvent, match="events: .*1000.*1001"):
         await doing.record(*[event()] * 1001)
     with pytest.raises(TypeError, match="record takes Events"):
-        await doing.record({"topic": "payments"})  # type: ignore[arg-type]  # what is tested
+        await doing.record({"topic": "payments"})  # type: ignore[arg-type]  # under test
     await doing.record(event(payload="x" * 98), writer=Writer(max_payload_bytes=100))
     await doing.commit()
     assert (len(rows(url)), balance(url)) == (1, 50)
@@ -234,7 +234,7 @@ def test_an_async_session_over_a_sync_connection_records_on_that_connection(url:
             session.sync_session.bind = connection
             session.add(Account(id="B", balance=1))
             await record_async(session, event())
-            await session.commit()  # of the session: the transaction of the connection goes on
+            await session.commit()  # the connection's transaction stays open
 
     with engine.connect() as connection, connection.begin() as transaction:
         asyncio.run(run(connection))
@@ -344,11 +344,11 @@ def test_o_77_the_sql_function_through_a_transaction_pooler(url: str, own_bounce
 
 def test_unsupported_connection_is_rejected_with_a_hint(url: str) -> None:
     with pytest.raises(TypeError, match="not str"):
-        record("postgresql://", event())  # type: ignore[arg-type]  # what is tested
+        record("postgresql://", event())  # type: ignore[arg-type]  # under test
     with pytest.raises(TypeError, match=r"record_async"):
-        record(AsyncSession(), event())  # type: ignore[arg-type]  # what is tested
+        record(AsyncSession(), event())  # type: ignore[arg-type]  # under test
     with pytest.raises(TypeError, match=r"not Session"):
-        asyncio.run(record_async(Session(), event()))  # type: ignore[arg-type]  # what is tested
+        asyncio.run(record_async(Session(), event()))  # type: ignore[arg-type]  # under test
 
 
 def test_every_retry_keeps_the_events_id(url: str) -> None:
