@@ -1,4 +1,4 @@
-"""Everything at once: writers that race and roll back, relays and consumers killed -9, Redis flushed."""
+"""Combined faults: concurrent writers that roll back, killed relays and consumers, and Redis flushes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ import pytest
 import redis
 
 from outbox import record
-from outbox.embedded import PostgresServer, ValkeyServer
-from outbox.postgres import schema as schemas
+from outbox.embedded import ValkeyServer
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
@@ -23,16 +22,17 @@ KEYS = 20
 
 
 class Writers:
-    """Threads that take their transaction ids early, lock a key's row late, sleep, and roll back at random.
+    """Threads whose transaction ID order differs from their commit order, and that roll back at random.
 
-    `committed` is what they know to be committed, by event id.
+    `committed` lists the IDs of committed events.
     """
 
-    def __init__(self, bench: RelayHarness, seconds: float) -> None:
-        self.bench, self.seconds = bench, seconds
+    def __init__(self, harness: RelayHarness) -> None:
+        self.harness = harness
+        self._stopping = threading.Event()
         self.committed: list[str] = []
         self.failures: list[BaseException] = []
-        bench.db.execute(
+        harness.db.execute(
             "CREATE TABLE public.entities (key text PRIMARY KEY, version bigint NOT NULL);"
             "INSERT INTO public.entities SELECT 'k' || i, 0 FROM generate_series(0, 19) i"
         )
@@ -42,25 +42,22 @@ class Writers:
         for thread in self._threads:
             thread.start()
 
-    def join(self) -> None:
+    def stop(self) -> None:
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
         assert not self.failures
 
-    @property
-    def running(self) -> bool:
-        return any(thread.is_alive() for thread in self._threads)
-
     def _run(self, seed: int) -> None:
         try:
-            rnd, end = random.Random(seed), time.monotonic() + self.seconds
-            with psycopg.connect(self.bench.database_url) as connection:
-                while time.monotonic() < end:
-                    self._one(connection, rnd)
+            rnd = random.Random(seed)
+            with psycopg.connect(self.harness.database_url) as connection:
+                while not self._stopping.wait(rnd.random() * 0.1):
+                    self._write_event(connection, rnd)
         except BaseException as error:
             self.failures.append(error)
 
-    def _one(self, connection: psycopg.Connection[tuple[int]], rnd: random.Random) -> None:
+    def _write_event(self, connection: psycopg.Connection[tuple[int]], rnd: random.Random) -> None:
         if rnd.random() < 0.5:
             connection.execute("SELECT pg_current_xact_id()")  # before the lock
             time.sleep(rnd.random() * 0.005)
@@ -69,7 +66,7 @@ class Writers:
             "UPDATE public.entities SET version = version + 1 WHERE key = %s RETURNING version", (key,)
         ).fetchone()
         assert row is not None
-        event = self.bench.event(key=key, version=row[0])
+        event = self.harness.event(key=key, version=row[0])
         record(connection, event)
         time.sleep(rnd.random() * 0.01)
         if rnd.random() < 0.15:
@@ -80,80 +77,72 @@ class Writers:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("server", "seconds"),
-    [
-        ("valkey9", 8.0),
-        pytest.param("redis8", 3.0, marks=pytest.mark.long),
-        pytest.param("redis7", 3.0, marks=pytest.mark.long),
-    ],
-)
-def test_chaos(
-    own_postgres: Callable[..., PostgresServer],
-    own_valkey: Callable[..., ValkeyServer],
-    server: str,
-    seconds: float,
+@pytest.mark.parametrize(("server", "kills"), [("valkey9", 6), ("redis8", 4), ("redis7", 4)])
+def test_guarantees_hold_under_combined_faults(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], server: str, kills: int
 ) -> None:
-    database_url, redis_url = own_postgres().url, own_valkey(server).url
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(database_url, branch)  # type: ignore[arg-type]
-    with RelayHarness(database_url, redis_url) as bench:
-        bench.make_tables()
+    with RelayHarness(database_url, own_valkey(server).url) as harness:
+        harness.make_tables()
 
         def consume() -> subprocess.Popen[bytes]:
-            return bench.start(
-                "consumer", "run", "tests.support.relay_harness:ledger", CONSUMER_CLAIM_SECONDS="1", CONSUMER_BLOCK_SECONDS="0.2",
+            return harness.start(
+                "consumer",
+                "run",
+                "tests.support.relay_harness:ledger",
+                CONSUMER_CLAIM_SECONDS="1",
+                CONSUMER_BLOCK_SECONDS="0.2",
                 CONSUMER_CHECK_SECONDS="0.2",
-            )  # fmt: skip
+            )
 
         consumers = [consume() for _ in range(2)]
-        relays = [bench.start(OUTBOX_BATCH_ROWS="50") for _ in range(2)]
-        eventually(bench.relays_connected, 30)
-        writers = Writers(bench, seconds)
+        relays = [harness.start(OUTBOX_BATCH_ROWS="50") for _ in range(2)]
+        eventually(harness.relays_connected)
+        writers = Writers(harness)
+        rnd = random.Random(7)
+
+        def wait_for_progress() -> None:
+            committed, applied = len(writers.committed), len(harness.effects())
+            eventually(lambda: len(writers.committed) > committed + 50 and len(harness.effects()) > applied)
+
         writers.start()
-        kills = flushes = 0
-        rnd, next_flush = random.Random(7), time.monotonic() + 1.2
-        while writers.running:
-            time.sleep(0.5)  # the pace of the faults, not a wait for anything
-            victim = rnd.randrange(2)
-            relays[victim].kill()
-            relays[victim].wait()
-            relays[victim] = bench.start(OUTBOX_BATCH_ROWS="50")
-            kills += 1
-            if kills % 3 == 0:  # the other one works meanwhile, so that a take-over meets new deliveries
-                consumers[0].kill()
-                consumers[0].wait()
-                consumers = [consumers[1], consume()]
-            if time.monotonic() >= next_flush:
-                bench.redis.flushall()
-                flushes, next_flush = flushes + 1, time.monotonic() + 2
-        writers.join()
-        # Once more with everything written and no group known: the stream is then made anew as a whole.
-        # Nobody runs meanwhile: a relay could write down once more what it has seen of a group.
+        try:
+            for step in range(1, kills + 1):
+                wait_for_progress()
+                victim = rnd.randrange(2)
+                relays[victim].kill()
+                relays[victim].wait()
+                relays[victim] = harness.start(OUTBOX_BATCH_ROWS="50")
+                if step % 3 == 0:  # the surviving consumer mixes reclaimed and new deliveries
+                    consumers[0].kill()
+                    consumers[0].wait()
+                    consumers = [consumers[1], consume()]
+                if step % 3 == 2:
+                    harness.redis.flushall()
+        finally:
+            writers.stop()
+        # A flush with no registered group rebuilds the whole stream. Stop all processes first, because a relay could
+        # register the group again.
         for process in (*consumers, *relays):
             process.kill()
             process.wait()
-        eventually(lambda: bench.relays_connected() == 0)
-        bench.db.execute("DELETE FROM public.outbox_group")
-        bench.redis.flushall()
-        flushes += 1
-        relays = [bench.start(OUTBOX_BATCH_ROWS="50") for _ in range(2)]
+        eventually(lambda: harness.relays_connected() == 0)
+        harness.db.execute("DELETE FROM public.outbox_group")
+        harness.redis.flushall()
+        relays = [harness.start(OUTBOX_BATCH_ROWS="50") for _ in range(2)]
         expected = set(writers.committed)
         assert len(expected) > 200
-        assert kills >= 4
-        assert flushes >= 2
-        eventually(lambda: set(bench.ids()) == expected, 30, f"the stream holds all {len(expected)} events")
+        eventually(lambda: set(harness.ids()) == expected, message=f"the stream holds all {len(expected)} events")
         consumers = [consume() for _ in range(2)]
-        eventually(lambda: bench.effects().keys() == expected, 30, f"effects of all {len(expected)} events")
+        eventually(lambda: harness.effects().keys() == expected, message=f"effects of all {len(expected)} events")
 
-        def all_is_acknowledged() -> bool:
-            """The effects alone do not tell: most have been there before."""
-            (group,) = bench.redis.xinfo_groups(bench.key())
-            newest = bench.redis.xinfo_stream(bench.key())["last-generated-id"]
+        def is_fully_acknowledged() -> bool:
+            """Effects do not prove this, because most predate the flush."""
+            (group,) = harness.redis.xinfo_groups(harness.key())
+            newest = harness.redis.xinfo_stream(harness.key())["last-generated-id"]
             return bool(group["last-delivered-id"] == newest and group["pending"] == 0)
 
-        eventually(all_is_acknowledged, 20, ignoring=(redis.ResponseError, ValueError))  # the group is yet to be made
-        assert set(bench.outbox()) == expected
-        assert bench.violations() == {}
-        assert bench.dead() == 0
+        eventually(is_fully_acknowledged, ignoring=(redis.ResponseError, ValueError))  # the group may not exist yet
+        assert set(harness.outbox()) == expected
+        assert harness.violations() == {}
+        assert harness.dead() == 0
         assert [consumer.poll() for consumer in consumers] == [None, None]

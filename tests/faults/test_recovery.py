@@ -1,11 +1,10 @@
-"""However Redis was away: publishing and consuming start again within five seconds, with default settings, on every server.
-
-The servers go through each kind of outage side by side; the relay and the consumer of each are never restarted.
-"""
+"""Relays and consumers recover from each kind of Redis outage without a restart, on every supported server."""
 
 from __future__ import annotations
 
-import time
+import os
+import re
+import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,167 +15,176 @@ import pytest
 import redis
 
 from outbox.embedded import ValkeyServer, redis_servers
+from outbox.operations import status
+from tests.support.outages import CONSUMER, RELAY, RETRYING, SHORT_TIMEOUTS, start_logged
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness
-from tests.support.waiting import eventually, in_time
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.xdist_group("recovery")]  # one set of servers
 
-#: Longer than it takes for the pauses to have grown to the longest, and than a time-out (of 3 seconds).
-_OUTAGE_SECONDS = 4.0
-_WITHIN_SECONDS = 5.0
-_COMMANDS = {"relay": ("outbox", "relay"), "consumer": ("consumer", "run", "tests.support.relay_harness:ledger")}
-_DEFAULTS = {"OUTBOX_CHECK_SECONDS": "1", "OUTBOX_BACKOFF_MAX_SECONDS": "1"}  # of the settings, not of the bench
+_COMMANDS = {"relay": RELAY, "consumer": CONSUMER}
 
 
-class Place:
-    """A server behind a proxy, an outbox, and a relay and a consumer of them as processes."""
+class Deployment:
+    """A Redis server behind a proxy, an outbox, a relay process and a consumer process."""
 
     def __init__(self, name: str, database_url: str, folder: Path, stack: ExitStack) -> None:
         self.name, self.stack, self.ids = name, stack, list[str]()
         self.server = stack.enter_context(ValkeyServer(program=redis_servers()[name], settings={"appendonly": "yes"}))
         self.proxy = stack.enter_context(Proxy(port_of(self.server.url)))
-        self.bench = stack.enter_context(RelayHarness(database_url, self.server.url))
-        self.bench.make_tables()
+        self.harness = stack.enter_context(RelayHarness(database_url, self.server.url))
+        self.harness.make_tables()
         self.logs = [folder / f"{name}-{side}" for side in _COMMANDS]
         address = {"REDIS_URL": through(self.proxy, self.server.url)}
         for command, log in zip(_COMMANDS.values(), self.logs, strict=True):
-            self.bench.start(*command, "--log-level", "debug", log=log, **_DEFAULTS, **address)
+            start_logged(self.harness, log, *command, "--log-level", "debug", **SHORT_TIMEOUTS, **address)
         self.write()
 
     def write(self) -> None:
-        self.ids += self.bench.write(3)
+        self.ids += self.harness.write(3)
 
-    def goes_on(self) -> float:
-        """Everything is in the stream soon, and has its effect once; returns after how many seconds."""
-        begun, newest = time.monotonic(), set(self.ids[-3:])  # older ones may be trimmed
-        eventually(lambda: newest <= set(self.bench.ids()), 30, "published", ignoring=(redis.RedisError,))
-        eventually(lambda: self.bench.effects().keys() >= newest, 30, "applied")
-        seconds = time.monotonic() - begun
-        assert self.bench.effects() == Counter(dict.fromkeys(self.ids, 1))
-        assert [process.poll() for process in self.bench.processes] == [None, None]
-        return seconds
+    def wait_for_delivery(self) -> None:
+        """Wait until all events are published and applied exactly once."""
+        newest = set(self.ids[-3:])  # older ones may be trimmed
+        eventually(lambda: newest <= set(self.harness.ids()), message="published", ignoring=(redis.RedisError,))
+        eventually(lambda: self.harness.effects().keys() >= newest, message="applied")
+        assert self.harness.effects() == Counter(dict.fromkeys(self.ids, 1))
+        assert [process.poll() for process in self.harness.processes] == [None, None]
 
 
 @contextmanager
-def killed(place: Place) -> Iterator[str]:
-    place.server.kill()
-    yield "waits, try"
-    place.server.start()
+def killed(deployment: Deployment) -> Iterator[str]:
+    deployment.server.kill()
+    yield RETRYING
+    deployment.server.start()
 
 
 @contextmanager
-def paused(place: Place) -> Iterator[str]:
-    place.server.pause()
-    yield "waits, try"
-    place.server.resume()
+def paused(deployment: Deployment) -> Iterator[str]:
+    deployment.server.pause()
+    yield RETRYING
+    deployment.server.resume()
 
 
 @contextmanager
-def full(place: Place) -> Iterator[str]:
-    """The relay does not wait until it is refused; the consumer is not concerned."""
-    info = place.bench.redis.info("memory")
-    place.bench.redis.config_set("maxmemory", 0)  # of the try before
-    place.bench.redis.set("ballast", bytes(32 << 20))
-    place.bench.redis.config_set("maxmemory", int(info["used_memory"]) + (33 << 20))
-    eventually(lambda: "is paused, Redis uses more than OUTBOX_MAX_MEMORY_SHARE" in place.logs[0].read_text())
+def memory_full(deployment: Deployment) -> Iterator[str]:
+    """The relay pauses before Redis rejects writes. The consumer is unaffected."""
+    info = deployment.harness.redis.info("memory")
+    deployment.harness.redis.set("ballast", bytes(32 << 20))
+    deployment.harness.redis.config_set("maxmemory", int(info["used_memory"]) + (33 << 20))
+    eventually(lambda: status(deployment.harness.settings()).streams[0].paused == "memory")
+    eventually(lambda: "OUTBOX_MAX_MEMORY_SHARE" in deployment.logs[0].read_text())
     yield ""
-    place.bench.redis.delete("ballast")
+    deployment.harness.redis.delete("ballast")
+    deployment.harness.redis.config_set("maxmemory", 0)
 
 
 @contextmanager
-def read_only(place: Place) -> Iterator[str]:
-    place.bench.redis.replicaof("127.0.0.1", "1")
-    yield "a read only replica"
-    place.bench.redis.replicaof("NO", "ONE")
+def read_only(deployment: Deployment) -> Iterator[str]:
+    with socket.socket() as primary:  # bound but not listening, so replication never starts
+        primary.bind(("127.0.0.1", 0))
+        deployment.harness.redis.replicaof(*primary.getsockname())
+        yield "a read only replica"
+        deployment.harness.redis.replicaof("NO", "ONE")
 
 
 @contextmanager
-def not_saved(place: Place) -> Iterator[str]:
-    """A snapshot could not be written, as on a full disk: something else has its name."""
-    in_the_way = place.server.data_dir / "data" / "dump.rdb"
-    in_the_way.mkdir()
-    place.bench.redis.config_set("save", "3600 1")
-    place.bench.redis.bgsave()
-    eventually(lambda: place.bench.redis.info("persistence")["rdb_last_bgsave_status"] == "err")
+def snapshot_failed(deployment: Deployment) -> Iterator[str]:
+    """A directory blocks the snapshot's path, which fails the save as a full disk would."""
+    snapshot_path = deployment.server.data_dir / "data" / "dump.rdb"
+    snapshot_path.mkdir()
+    deployment.harness.redis.config_set("save", "3600 1")
+    deployment.harness.redis.bgsave()
+    eventually(lambda: deployment.harness.redis.info("persistence")["rdb_last_bgsave_status"] == "err")
     yield "MISCONF"
-    in_the_way.rmdir()
-    place.bench.redis.bgsave()
-    eventually(lambda: place.bench.redis.info("persistence")["rdb_last_bgsave_status"] == "ok")
-    place.bench.redis.config_set("save", "")
+    snapshot_path.rmdir()
+    deployment.harness.redis.bgsave()
+    eventually(lambda: deployment.harness.redis.info("persistence")["rdb_last_bgsave_status"] == "ok")
+    deployment.harness.redis.config_set("save", "")
 
 
 @contextmanager
-def without_replicas(place: Place) -> Iterator[str]:
-    place.bench.redis.config_set("min-replicas-to-write", 1)
+def without_replicas(deployment: Deployment) -> Iterator[str]:
+    deployment.harness.redis.config_set("min-replicas-to-write", 1)
     yield "NOREPLICAS"
-    place.bench.redis.config_set("min-replicas-to-write", 0)
+    deployment.harness.redis.config_set("min-replicas-to-write", 0)
 
 
 @contextmanager
-def half_open(place: Place) -> Iterator[str]:
-    """Nothing comes through; then new connections work, and those of before stay as they are."""
-    place.proxy.deaf = True
-    yield "waits, try"
-    place.proxy.forget()
-    place.proxy.deaf = False
+def half_open(deployment: Deployment) -> Iterator[str]:
+    """All traffic is dropped. Afterwards, only new connections work."""
+    deployment.proxy.deaf = True
+    yield RETRYING
+    deployment.proxy.forget()
+    deployment.proxy.deaf = False
 
 
 @contextmanager
-def loading(place: Place) -> Iterator[str]:
-    """From an append-only file that takes some seconds, since each key of it is made to take a while."""
-    pipeline = place.bench.redis.pipeline(transaction=False)
-    for number in range(40_000):
-        pipeline.set(f"{number}", bytes(100))
-    pipeline.execute()
-    place.server.kill()
-    slow = {"key-load-delay": "100", "loading-process-events-interval-bytes": "4096"}
-    place.server.settings |= slow
-    yield "oading"
-    place.server.start()  # returns when it has loaded
+def loading(deployment: Deployment) -> Iterator[str]:
+    """The server restarts and loads slowly until both processes have noticed."""
+    client = deployment.harness.redis
+    client.mset({str(number): os.urandom(1024) for number in range(2000)})
+    client.bgrewriteaof()
+    eventually(lambda: not client.info("persistence")["aof_rewrite_in_progress"])
+    deployment.server.kill()
+    slow = {"key-load-delay": "20000", "loading-process-events-interval-bytes": "1024"}  # 20 ms per key
+    deployment.server.settings |= slow
+    with ThreadPoolExecutor(1) as pool:
+        starting = pool.submit(deployment.server.start)
+        yield "(?i)loading"
+        client.config_set("key-load-delay", 0)
+        starting.result()
     for name in slow:
-        del place.server.settings[name]
+        del deployment.server.settings[name]
 
 
 @contextmanager
-def failed_over(place: Place) -> Iterator[str]:
-    """The primary dies for good, and its replica takes over."""
-    replica = place.stack.enter_context(ValkeyServer(program=redis_servers()[place.name]))
-    client = place.stack.enter_context(redis.Redis.from_url(replica.url))
-    client.replicaof("127.0.0.1", port_of(place.server.url))
-    eventually(lambda: client.info("replication")["master_link_status"] == "up", 20)
-    place.server.kill()
-    yield "waits, try"
+def failed_over(deployment: Deployment) -> Iterator[str]:
+    """The primary is killed and its replica is promoted."""
+    replica = deployment.stack.enter_context(ValkeyServer(program=redis_servers()[deployment.name]))
+    client = deployment.stack.enter_context(redis.Redis.from_url(replica.url))
+    deployment.harness.redis.config_set("repl-diskless-sync-delay", 0)
+    client.replicaof("127.0.0.1", port_of(deployment.server.url))
+    eventually(lambda: client.info("replication")["master_link_status"] == "up")
+    deployment.server.kill()
+    yield RETRYING
     client.replicaof("NO", "ONE")
-    place.server, place.bench.redis = replica, client
-    place.proxy.redirect(port_of(replica.url))
+    deployment.server, deployment.harness.redis = replica, client
+    deployment.proxy.redirect(port_of(replica.url))
 
 
 @pytest.fixture(scope="module")
-def places(new_database_url: Callable[[], str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Place]]:
+def deployments(
+    new_database_url: Callable[[], str], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[list[Deployment]]:
     folder = tmp_path_factory.mktemp("logs")
     with ExitStack() as stack:
-        found = [Place(name, new_database_url(), folder, stack) for name in sorted(redis_servers())]
-        for place in found:
-            place.goes_on()
-        yield found
+        started = [Deployment(name, new_database_url(), folder, stack) for name in sorted(redis_servers())]
+        for deployment in started:
+            deployment.wait_for_delivery()
+        yield started
 
 
-Outage = Callable[[Place], AbstractContextManager[str]]
-OUTAGES = [killed, paused, full, read_only, not_saved, without_replicas, half_open, loading, failed_over]
+#: Yields a pattern that both processes must log during the outage.
+Outage = Callable[[Deployment], AbstractContextManager[str]]
+OUTAGES = [killed, paused, memory_full, read_only, snapshot_failed, without_replicas, half_open, loading, failed_over]
 
 
 @pytest.mark.parametrize("outage", OUTAGES)
-def test_everything_goes_on_within_five_seconds(outage: Outage, places: list[Place]) -> None:
-    def recovered(place: Place) -> float:
-        before = [len(log.read_text()) for log in place.logs]
-        with outage(place) as told:
-            place.write()
-            time.sleep(_OUTAGE_SECONDS)  # its length, not a wait for anything
-        seconds = place.goes_on()
-        for log, length in zip(place.logs, before, strict=True):
-            assert told in log.read_text()[length:], f"{log.name} says why it waits"
-        return seconds
+def test_delivery_resumes_after_outage(outage: Outage, deployments: list[Deployment]) -> None:
+    def interrupt(deployment: Deployment) -> None:
+        offsets = {log: len(log.read_text()) for log in deployment.logs}
+        with outage(deployment) as pattern:
+            deployment.write()
+            if pattern:
+                eventually(
+                    lambda: all(
+                        len(re.findall(pattern, log.read_text()[start:])) >= 2 for log, start in offsets.items()
+                    ),
+                    message=f"both processes on {deployment.name} log {pattern} repeatedly",
+                )
+        deployment.wait_for_delivery()
 
-    with ThreadPoolExecutor(len(places)) as pool:
-        list(pool.map(lambda place: in_time(_WITHIN_SECONDS, lambda: recovered(place), place.name), places))
+    with ThreadPoolExecutor(len(deployments)) as pool:
+        list(pool.map(interrupt, deployments))

@@ -1,6 +1,7 @@
-"""A producer and a consumer that every version of ours can run: they use what users do, and nothing else of ours.
+"""A producer and a consumer that use only the public API, so that every release can run them.
 
-`python -m tests.faults.upgraded` is the producer; it ends at SIGTERM. The consumer: ``consumer run tests.faults.upgraded:ledger``.
+``python -m tests.faults.upgraded`` produces events until SIGTERM. ``consumer run tests.faults.upgraded:ledger``
+consumes them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ ledger = Consumer("ledger", topics=[TOPIC])
 
 @ledger.on("credited")
 @ledger.on("limited", order=Order.LATEST)
-def note(event: Envelope, session: Session) -> None:
+def record_effect(event: Envelope, session: Session) -> None:
     session.execute(
         text("INSERT INTO public.effects (event_id, type, key, version) VALUES (:id, :type, :key, :version)"),
         {"id": event.id, "type": event.type, "key": event.key, "version": event.version},
@@ -36,11 +37,12 @@ def main() -> None:
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
-        while not stop.wait(0.005):  # its pace
+        print("action=producer_started", flush=True)
+        while not stop.wait(0.03):
             key = f"k{random.randrange(KEYS)}"
             row = connection.execute(
-                "INSERT INTO public.entities AS e VALUES (%s, 1) ON CONFLICT (key) DO UPDATE SET version = e.version + 1 "
-                "RETURNING version",
+                "INSERT INTO public.entities AS e VALUES (%s, 1) "
+                "ON CONFLICT (key) DO UPDATE SET version = e.version + 1 RETURNING version",
                 (key,),
             ).fetchone()
             assert row is not None

@@ -22,14 +22,14 @@ from outbox.embedded.system import postgres_account
 
 
 class Bouncer(EmbeddedServer):
-    """Every database of a server, as that server's user: whoever connects becomes it.
+    """Pools every database of a server. All clients connect as the user in `target`.
 
     Args:
-        target: address of any database of the server.
+        target: URL of any database on the server.
         pool_mode: ``transaction``, ``session`` or ``statement``.
-        pool_size: connections to a database.
-        prepared: prepared statements that it keeps for its clients; 0: it knows none. It never does before 1.21.
-        settings: more of the section ``[pgbouncer]``.
+        pool_size: Server connections per database.
+        prepared: ``max_prepared_statements``; 0 disables support. Ignored before PgBouncer 1.21.
+        settings: Additional ``[pgbouncer]`` settings.
     """
 
     _url = "postgresql://anybody@{host}:{port}/pgbouncer"
@@ -41,16 +41,17 @@ class Bouncer(EmbeddedServer):
         program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
         if program is None:
             raise EmbeddedServerError("no pgbouncer: apt-get install pgbouncer")
-        self._account = postgres_account()  # it refuses to be root
+        self._account = postgres_account()  # PgBouncer refuses to run as root
         self._target = conninfo_to_dict(target)
-        said = subprocess.run([program, "--version"], capture_output=True, text=True).stdout
-        self.version = tuple(int(number) for number in re.findall(r"\d+", said)[:2])
-        # SIGTERM waits for clients from 1.23 on; SIGQUIT has no handler before, and is ignored in a shell's background job.
+        output = subprocess.run([program, "--version"], capture_output=True, text=True).stdout
+        self.version = tuple(int(number) for number in re.findall(r"\d+", output)[:2])
+        # Since 1.23, SIGTERM waits for clients. Earlier versions have no SIGQUIT handler, and background jobs of a
+        # shell ignore that signal.
         self._stop_signal = signal.SIGQUIT if self.version >= (1, 23) else signal.SIGTERM
-        given = {"pool_mode": pool_mode, "default_pool_size": str(pool_size)}
+        defaults = {"pool_mode": pool_mode, "default_pool_size": str(pool_size)}
         if self.version >= (1, 21):
-            given["max_prepared_statements"] = str(prepared)
-        super().__init__(None, None, given | settings, Path(program))
+            defaults["max_prepared_statements"] = str(prepared)
+        super().__init__(None, None, defaults | settings, Path(program))
 
     def _prepare(self, data: Path, log: IO[bytes]) -> None:
         data.mkdir(mode=0o700, exist_ok=True)
@@ -60,9 +61,14 @@ class Bouncer(EmbeddedServer):
     def _command(self, data: Path, port: int) -> list[str]:
         parts = {name: self._target[name] for name in ("host", "port", "user", "password") if self._target.get(name)}
         fixed = {
-            "listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": "", "auth_type": "any",
-            "pidfile": data / "pid", "server_login_retry": 0.2, "max_client_conn": 200,
-        }  # fmt: skip
+            "listen_addr": "127.0.0.1",
+            "listen_port": port,
+            "unix_socket_dir": "",
+            "auth_type": "any",
+            "pidfile": data / "pid",
+            "server_login_retry": 0.2,
+            "max_client_conn": 200,
+        }
         configuration = data / "pgbouncer.ini"
         lines = ["[databases]", "* = " + " ".join(f"{name}='{value}'" for name, value in parts.items())]
         lines += ["[pgbouncer]", *(f"{name} = {value}" for name, value in (fixed | self.settings).items())]
@@ -75,13 +81,13 @@ class Bouncer(EmbeddedServer):
         return False
 
     def through(self, url: str) -> str:
-        """The address of a database of the server, through this pooler."""
+        """Return the URL of the same database through this pooler."""
         assert self.port is not None
         return urlsplit(url)._replace(netloc=f"anybody@127.0.0.1:{self.port}").geturl()
 
-    def show(self, what: str) -> list[dict[str, Any]]:
-        """What the console's ``SHOW`` says."""
+    def show(self, subject: str) -> list[dict[str, Any]]:
+        """Return the rows of an admin console ``SHOW`` command."""
         with psycopg.connect(
             self.url, autocommit=True, row_factory=dict_row, cursor_factory=psycopg.ClientCursor
         ) as console:
-            return console.execute(f"SHOW {what}").fetchall()  # type: ignore[arg-type]  # a word of the tests' own
+            return console.execute(f"SHOW {subject}").fetchall()  # type: ignore[arg-type]

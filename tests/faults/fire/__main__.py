@@ -1,4 +1,4 @@
-"""The program; see the package."""
+"""Command-line entry point."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ import redis
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 from outbox.postgres import schema as schemas
 from tests.faults import fire
-from tests.faults.fire.run import Fire
+from tests.faults.fire.run import KillRun
 from tests.support.cluster import Cluster
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.faults.fire", description=fire.__doc__)
     parser.add_argument("seconds", nargs="?", type=float, default=60)
-    parser.add_argument("--seed", type=int, default=int(time.time()), help="of the kills' order")
-    parser.add_argument("--server", default="valkey9", help="a name of outbox.embedded.redis_servers()")
-    parser.add_argument("--cluster", action="store_true", help="of three")
-    parser.add_argument("--flush", action="store_true", help="Redis is emptied, too; all producers record then")
-    parser.add_argument("--log", type=Path, help="file for what the processes say")
-    given = parser.parse_args()
+    parser.add_argument("--seed", type=int, default=int(time.time()), help="seed for the kill order")
+    parser.add_argument("--server", default="valkey9", help="a key of outbox.embedded.redis_servers()")
+    parser.add_argument("--cluster", action="store_true", help="use a three-node cluster")
+    parser.add_argument("--flush", action="store_true", help="also flush Redis; all producers use the outbox")
+    parser.add_argument("--log", type=Path, help="file for process output")
+    arguments = parser.parse_args()
     with ExitStack() as stack:
         database = stack.enter_context(PostgresServer(settings={"fsync": "off"}))
         for branch in ("outbox", "consumer"):
             schemas.upgrade(database.url, branch)  # type: ignore[arg-type]
-        program = redis_servers()[given.server]
-        if given.cluster:
+        program = redis_servers()[arguments.server]
+        if arguments.cluster:
             cluster = stack.enter_context(Cluster(replicas=False, program=program))
             url, urls = cluster.url, [node.url for node in cluster.nodes]
         else:
@@ -40,19 +40,19 @@ def main() -> int:
             urls = [url]
         clients = [stack.enter_context(redis.Redis.from_url(each)) for each in urls]
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        log = given.log.resolve() if given.log else None
-        fired = stack.enter_context(
-            Fire(database.url, url, clients, folder, flush=given.flush, seed=given.seed, log=log)
+        log = arguments.log.resolve() if arguments.log else None
+        run = stack.enter_context(
+            KillRun(database.url, url, clients, folder, flush=arguments.flush, seed=arguments.seed, log=log)
         )
         violations = ""
         try:
-            fired.run(given.seconds)
+            run.run(arguments.seconds)
         except AssertionError as error:
             violations = str(error)
-    print(f"seed {given.seed}, {given.server}{' cluster' if given.cluster else ''}")
-    for name, number in fired.tally.most_common():
+    print(f"seed {arguments.seed}, {arguments.server}{' cluster' if arguments.cluster else ''}")
+    for name, number in run.tally.most_common():
         print(f"{number:12,} {name}")
-    print(violations or "every accepted job is done, each effect once, none before its time, nothing left over")
+    print(violations or "all invariants hold")
     return 1 if violations else 0
 
 

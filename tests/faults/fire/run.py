@@ -1,4 +1,4 @@
-"""The fire: who is killed when, and what must hold afterwards."""
+"""The kill schedule and the invariants."""
 
 from __future__ import annotations
 
@@ -18,179 +18,222 @@ from typing import Any
 import psycopg
 
 from outbox.transport import ListTransport
-from tests.faults.fire.work import OTHER, QUEUE, TABLES, Book, sender
+from tests.faults.fire.work import IDLE_QUEUE, QUEUE, TABLES, Journal, sender
 from tests.support.forkserver import ROOT, Child
 from tests.support.waiting import eventually
 
 PREFIX = "fire:"
-#: How long nothing may happen while something is left to do.
-PATIENCE_SECONDS = 60.0
-#: Pause between two kills, at least and at most.
-_PAUSE_SECONDS = (0.05, 0.4)
-_FLUSH_SECONDS = 2.0
+#: Maximum time without progress while jobs remain.
+_STALL_SECONDS = 60.0
+#: Minimum and maximum interval between kills.
+_KILL_INTERVAL_SECONDS = (0.05, 0.4)
+_KILLS_PER_FLUSH = 5
+#: A run continues until it reaches these counts, so that a slow machine does not weaken it.
+_MIN_KILLS, _MIN_JOBS_PER_PRODUCER = 10, 50
 _COMMANDS: dict[str, tuple[int, tuple[str, ...]]] = {
-    "worker": (4, ("consumer", "run", "tests.faults.fire.work:clerk")),
-    "scheduler": (4, ("consumer", "run", "tests.faults.fire.work:runner")),
+    "worker": (4, ("consumer", "run", "tests.faults.fire.work:worker")),
+    "scheduler": (4, ("consumer", "run", "tests.faults.fire.work:scheduler")),
     "relay": (2, ("outbox", "relay")),
 }
-#: The keys that the head of queue.lua names, and the set of queues; without the prefix.
+#: The documented queue keys, without the prefix.
 _DOCUMENTED = re.compile(
-    r"queues|\{queue/(mail|errands)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|completed|failed"
+    r"queues|\{queue/(mail|idle)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|completed|failed"
     r"|job:[0-9a-f-]{36})"
 )
 
 
-class Fire:
-    """Servers that others have started, our processes, and what was done to them. As a context manager.
+class KillRun:
+    """Kills and restarts processes, then checks the invariants. Use as a context manager.
 
     Args:
-        clients: of each of Redis' nodes that has keys.
-        folder: for what producers note.
-        flush: Redis is emptied again and again, too. All producers record then: what was enqueued would be gone.
-        log: where processes write to.
+        clients: One client per Redis primary.
+        folder: Directory for the producers' journals.
+        flush: Also flush Redis repeatedly. All producers then use the outbox, because enqueued jobs would be lost.
+        max_per_role: Maximum number of workers, of schedulers and of relays.
+        log: File for process output.
 
     Attributes:
-        tally: what was done, and what there was.
-        db: looks for what must hold, on the same server.
+        tally: Statistics of the run.
+        db: The connection that checks the invariants.
     """
 
     def __init__(
-        self, database_url: str, redis_url: str, clients: Sequence[Any], folder: Path, *, flush: bool = False, seed: int = 1,
+        self,
+        database_url: str,
+        redis_url: str,
+        clients: Sequence[Any],
+        folder: Path,
+        *,
+        flush: bool = False,
+        seed: int = 1,
+        max_per_role: int = 4,
         log: Path | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.tally: Counter[str] = Counter()
         self._database_url, self._clients, self._flush, self._random = database_url, clients, flush, random.Random(seed)
         self._violations: list[str] = []
         self._environment = os.environ | {
-            "DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": PREFIX,
-            "OUTBOX_CHECK_SECONDS": "0.2", "OUTBOX_BACKOFF_MAX_SECONDS": "0.2", "OUTBOX_BATCH_ROWS": "50",
-            "CONSUMER_CLAIM_SECONDS": "1", "CONSUMER_CHECK_SECONDS": "0.2", "CONSUMER_BLOCK_SECONDS": "0.5",
-            "CONSUMER_BACKOFF_MAX_SECONDS": "0.5", "CONSUMER_MAX_DELIVERIES": "1000",
-        }  # fmt: skip
-        self._patience_seconds = PATIENCE_SECONDS
+            "DATABASE_URL": database_url,
+            "REDIS_URL": redis_url,
+            "OUTBOX_KEY_PREFIX": PREFIX,
+            "OUTBOX_CHECK_SECONDS": "0.2",
+            "OUTBOX_BACKOFF_MAX_SECONDS": "0.2",
+            "OUTBOX_BATCH_ROWS": "50",
+            "CONSUMER_CLAIM_SECONDS": "1",
+            "CONSUMER_CHECK_SECONDS": "0.2",
+            "CONSUMER_BLOCK_SECONDS": "0.5",
+            "CONSUMER_BACKOFF_MAX_SECONDS": "0.5",
+            "CONSUMER_MAX_DELIVERIES": "1000",
+        }
+        self._stall_seconds = _STALL_SECONDS
         kinds = ("record",) * 4 if flush else ("record", "record", "enqueue", "enqueue")
-        self._books = {folder / f"book{number}": kind for number, kind in enumerate(kinds)}
-        self._producers = {path.name: ("tests.faults.fire.work", kind, str(path)) for path, kind in self._books.items()}
-        self._others = {
-            f"{role}{number}": command for role, (count, command) in _COMMANDS.items() for number in range(count)
+        self._journals = {folder / f"producer{number}": kind for number, kind in enumerate(kinds)}
+        self._producers = {
+            path.name: ("tests.faults.fire.work", kind, str(path)) for path, kind in self._journals.items()
+        }
+        self._services = {
+            f"{role}{number}": command
+            for role, (count, command) in _COMMANDS.items()
+            for number in range(min(count, max_per_role))
         }
         with ExitStack() as stack:
             self.db = stack.enter_context(psycopg.connect(database_url, autocommit=True))
             self.db.execute(TABLES)
-            self._lists = ListTransport.from_url(redis_url, prefix=PREFIX)
-            stack.callback(self._lists.close)
+            self._transport = ListTransport.from_url(redis_url, prefix=PREFIX)
+            stack.callback(self._transport.close)
             self._log = stack.enter_context((log or Path(os.devnull)).open("ab"))
             self._processes: dict[str, Child] = {}
-            stack.callback(lambda: [self._end(name) for name in list(self._processes)])
+            stack.callback(lambda: [self._kill(name) for name in list(self._processes)])
             self._stack = stack.pop_all()
 
-    def __enter__(self) -> Fire:
+    def __enter__(self) -> KillRun:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     def run(self, seconds: float) -> Counter[str]:
-        """Kill for so long, then leave everybody in peace until nothing is left to do, and look.
+        """Kill processes for at least `seconds`, wait for the queue to drain, and check the invariants.
 
         Raises:
-            AssertionError: something does not hold; names all that does not.
+            AssertionError: Lists every violated invariant.
         """
-        for name, command in self._others.items():
+        for name, command in self._services.items():
             self._start(name, command)
-        eventually(lambda: {q.queue: q.group for q in self._lists.queues()} == {QUEUE: "clerk", OTHER: "runner"}, 60)
-        everybody = self._producers | self._others
+        eventually(
+            lambda: {q.queue: q.group for q in self._transport.queues()} == {QUEUE: "worker", IDLE_QUEUE: "scheduler"}
+        )
+        commands = self._producers | self._services
         for name, command in self._producers.items():
             self._start(name, command)
-        end, flush_at = time.monotonic() + seconds, time.monotonic() + _FLUSH_SECONDS
-        while time.monotonic() < end:
-            time.sleep(self._random.uniform(*_PAUSE_SECONDS))  # the pace of the kills, not a wait for anything
-            name = self._random.choice(list(everybody))
-            self._end(name)
-            self._start(name, everybody[name])
-            self.tally[f"{'producer' if name in self._producers else name[:-1]}s killed"] += 1
-            if self._random.random() < 0.1:
-                self._look_at_keys()
-                self._look_at_queue()
-            if self._flush and time.monotonic() >= flush_at:
-                flush_at += _FLUSH_SECONDS
+        eventually(self._count_applied, message="the first job is applied")
+        end = time.monotonic() + seconds
+        for kills, name in enumerate(self._kill_order(list(commands)), 1):
+            time.sleep(self._random.uniform(*_KILL_INTERVAL_SECONDS))
+            self._kill(name)
+            self._start(name, commands[name])
+            self.tally[f"{name[:-1]}s killed"] += 1
+            if kills % 8 == 0:
+                self._check_keys()
+                self._sample_queues()
+            if self._flush and kills % _KILLS_PER_FLUSH == 0:
                 for client in self._clients:
                     client.flushall()
-                self.tally["times emptied"] += 1
+                self.tally["flushes"] += 1
+            elif time.monotonic() >= end and kills >= max(_MIN_KILLS, len(commands)):
+                break
+        eventually(self._has_enough_jobs)
         for name in self._producers:
-            self._end(name)
+            self._kill(name)
         self._check()
-        for name in self._others:
-            self._end(name)
-        violations = self._told()
+        for name in self._services:
+            self._kill(name)
+        violations = self._take_violations()
         assert not violations, "\n".join(violations)
         return self.tally
 
-    def look_again(self) -> list[str]:
-        """What does not hold any more after `run`; nobody is left who would mend it."""
-        self._patience_seconds = 0.2
+    def recheck(self) -> list[str]:
+        """Return the current violations. Call after `run`, when no process can repair them."""
+        self._stall_seconds = 0.2
         self._check()
-        return self._told()
+        return self._take_violations()
 
-    def _told(self) -> list[str]:
-        told, self._violations = self._violations, []
-        return told
+    def _kill_order(self, names: list[str]) -> Iterator[str]:
+        """Yield each name once in random order, then random names indefinitely."""
+        yield from self._random.sample(names, len(names))
+        while True:
+            yield self._random.choice(names)
+
+    def _has_enough_jobs(self) -> bool:
+        return all(path.exists() and path.read_text().count("\n+") >= _MIN_JOBS_PER_PRODUCER for path in self._journals)
+
+    def _take_violations(self) -> list[str]:
+        violations, self._violations = self._violations, []
+        return violations
 
     def _start(self, name: str, command: Sequence[str]) -> None:
         self._processes[name] = Child(
-            [sys.executable, "-m", *command], cwd=ROOT, env=self._environment, stdin=subprocess.DEVNULL, stdout=self._log,
-            stderr=self._log, start_new_session=True,
-        )  # fmt: skip
+            [sys.executable, "-m", *command],
+            cwd=ROOT,
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            stdout=self._log,
+            stderr=self._log,
+            start_new_session=True,
+        )
 
-    def _end(self, name: str) -> None:
+    def _kill(self, name: str) -> None:
         process = self._processes.pop(name)
         code = process.poll()
         process.kill()
         process.wait()
         if code is not None:
-            self._violations.append(f"{name} had ended by itself with {code}")
+            self._violations.append(f"{name} exited unexpectedly with status {code}")
 
     def _check(self) -> None:
         accepted: set[uuid.UUID] = set()
-        for path, kind in self._books.items():
-            send = sender(kind, self._database_url, lambda: self._lists)  # type: ignore[arg-type]
-            found = set(Book(path).settle(send))
+        for path, kind in self._journals.items():
+            send = sender(kind, self._database_url, lambda: self._transport)  # type: ignore[arg-type]
+            found = set(Journal(path).recover(send))
             self.tally["recorded" if kind == "record" else "enqueued"] += len(found)
             accepted |= found
         self.tally["accepted"] = len(accepted)
         with self._violation():
-            self._comes_to_rest(len(accepted))
+            self._wait_until_applied(len(accepted))
         with self._violation():
-            eventually(self._is_empty, self._patience_seconds, "nothing is left in the queue")
+            eventually(self._is_empty, self._stall_seconds, "the queue is empty")
         with self._violation():
             done = {row[0] for row in self._rows("SELECT event_id FROM processed_messages WHERE outcome = 'applied'")}
             assert done == accepted, (
-                f"accepted, not done: {_some(accepted - done)}; done, never accepted: {_some(done - accepted)}"
+                f"accepted but not applied: {_summarize(accepted - done)}; "
+                f"applied but not accepted: {_summarize(done - accepted)}"
             )
         with self._violation():
-            effects = Counter(row[0] for row in self._rows("SELECT id FROM letters"))
+            effects = Counter(row[0] for row in self._rows("SELECT id FROM effects"))
             wrong = {job_id: effects[job_id] for job_id in accepted | effects.keys() if effects[job_id] != 1}
-            assert not wrong, f"not every effect once: {_some(wrong.items())}"
+            assert not wrong, f"missing or duplicate effects: {_summarize(wrong.items())}"
         with self._violation():
-            early = self._rows("SELECT id, due, claimed, begun FROM letters WHERE least(claimed, begun) < due")
-            assert not early, f"before their time: {_some(early)}"
+            early = self._rows("SELECT id, due, claimed, started FROM effects WHERE least(claimed, started) < due")
+            assert not early, f"started early: {_summarize(early)}"
         with self._violation():
             left = self._rows(
-                "SELECT 'dead', reason, error FROM dead_letters UNION ALL SELECT 'waits', reason, error FROM message_failures"
+                "SELECT 'dead', reason, error FROM dead_letters "
+                "UNION ALL SELECT 'retrying', reason, error FROM message_failures"
             )
-            assert not left, f"not done: {_some(left)}"
-        self._look_at_keys()
+            assert not left, f"failed jobs: {_summarize(left)}"
+        self._check_keys()
         with self._violation():
-            self._only_history_is_left()
-        ((delayed, looked, again),) = self._rows(
-            "SELECT count(due), count(claimed), count(*) FILTER (WHERE delivery_count > 1) FROM letters"
+            self._check_leftover_keys()
+        ((delayed, observed, redelivered),) = self._rows(
+            "SELECT count(due), count(claimed), count(*) FILTER (WHERE delivery_count > 1) FROM effects"
         )
-        self.tally.update({"with a delay": delayed, "looked up when they ran": looked, "done at a later start": again})
+        self.tally.update({"with a delay": delayed, "observed as running": observed, "redelivered": redelivered})
         late = self._rows(
-            "SELECT delivery_count > 1, round(1000 * extract(epoch FROM max(begun - due)))::int FROM letters WHERE due IS NOT NULL GROUP BY 1"
+            "SELECT delivery_count > 1, round(1000 * extract(epoch FROM max(started - due)))::int "
+            "FROM effects WHERE due IS NOT NULL GROUP BY 1"
         )
-        for later, most_ms in late:
-            self.tally[f"milliseconds late at most, done at {'a later' if later else 'the first'} start"] = most_ms
+        for later, max_ms in late:
+            self.tally[f"maximum lateness in ms, {'redelivery' if later else 'first delivery'}"] = max_ms
 
     @contextmanager
     def _violation(self) -> Iterator[None]:
@@ -200,69 +243,75 @@ class Fire:
             self._violations.append(str(error))
 
     def _rows(self, query: str) -> list[tuple[Any, ...]]:
-        return self.db.execute(query).fetchall()  # type: ignore[arg-type]  # of literals
+        return self.db.execute(query).fetchall()  # type: ignore[arg-type]  # callers pass literals
 
-    def _done(self) -> int:
+    def _count_applied(self) -> int:
         return int(self._rows("SELECT count(*) FROM processed_messages WHERE outcome = 'applied'")[0][0])
 
-    def _comes_to_rest(self, number: int) -> None:
-        done, last = self._done(), -1
-        while last < done < number:  # slow is not stuck: it goes on for as long as more are done
+    def _wait_until_applied(self, number: int) -> None:
+        done, last = self._count_applied(), -1
+        while last < done < number:  # progress restarts the timeout
             last = done
             message = f"the last {number - last} of {number} jobs are done"
-            eventually(lambda before=last: self._done() > before, self._patience_seconds, message)
-            done = self._done()
+            eventually(lambda before=last: self._count_applied() > before, self._stall_seconds, message)
+            done = self._count_applied()
 
     def _is_empty(self) -> bool:
-        for queue in self._lists.queues():
+        for queue in self._transport.queues():
             counts = dict(queue.counts)
             if counts.get("ready") or counts.get("delayed") or counts.get("running") or queue.orphaned:
                 return False
-            state = self._lists.inspect(f"queue/{queue.queue}")
+            state = self._transport.inspect(f"queue/{queue.queue}")
             if state.missing or state.length:
                 return False
         return True
 
-    def _look_at_keys(self) -> None:
-        """Names and TTLs of all keys there are."""
+    def _check_keys(self) -> None:
+        """Check the name and TTL of every key."""
         for client in self._clients:
             keys = [key.decode() for key in client.scan_iter(count=1000)]
-            strange = [key for key in keys if not _DOCUMENTED.fullmatch(key.removeprefix(PREFIX))]
+            undocumented = [key for key in keys if not _DOCUMENTED.fullmatch(key.removeprefix(PREFIX))]
             pipeline = client.pipeline(transaction=False)
             for key in keys:
                 pipeline.ttl(key)
-            ends = [key for key, ttl in zip(keys, pipeline.execute(), strict=True) if ttl >= 0]
-            if strange or ends:
-                self._violations.append(f"keys that nobody knows: {_some(strange)}; keys with a TTL: {_some(ends)}")
-            self.tally["keys looked at"] += len(keys)
+            expiring = [key for key, ttl in zip(keys, pipeline.execute(), strict=True) if ttl >= 0]
+            if undocumented or expiring:
+                self._violations.append(
+                    f"undocumented keys: {_summarize(undocumented)}; keys with a TTL: {_summarize(expiring)}"
+                )
+            self.tally["keys checked"] += len(keys)
 
-    def _look_at_queue(self) -> None:
-        for queue in self._lists.queues():
+    def _sample_queues(self) -> None:
+        for queue in self._transport.queues():
             for name, number in {
-                "ready at once, at most": queue.counts["ready"],
-                "orphaned at once, at most": queue.orphaned,
-                "milliseconds ready, at most": round(1000 * (queue.oldest_ready_seconds or 0)),
+                "maximum ready jobs": queue.counts["ready"],
+                "maximum orphaned jobs": queue.orphaned,
+                "maximum queue wait in ms": round(1000 * (queue.oldest_ready_seconds or 0)),
             }.items():
                 self.tally[name] = max(self.tally[name], number)
 
-    def _only_history_is_left(self) -> None:
+    def _check_leftover_keys(self) -> None:
         base = f"{PREFIX}{{queue/{QUEUE}}}"
         kept = {
-            job.id for status in ("completed", "waiting", "failed") for job in self._lists.jobs(QUEUE, status, 10_000)
+            job.id
+            for status in ("completed", "waiting", "failed")
+            for job in self._transport.jobs(QUEUE, status, 10_000)
         }
         expected = {f"{base}:job:{job_id}" for job_id in kept}
         expected |= {
             f"{PREFIX}queues",
             f"{base}:relay",
-            f"{PREFIX}{{queue/{OTHER}}}:relay",
+            f"{PREFIX}{{queue/{IDLE_QUEUE}}}:relay",
             f"{base}:completed",
             f"{base}:failed",
         }
-        there = {key.decode() for client in self._clients for key in client.scan_iter(count=1000)}
-        there.add(f"{base}:failed")  # where none has failed it is not there
-        assert there == expected, f"left over: {_some(there - expected)}; not there: {_some(expected - there)}"
+        actual = {key.decode() for client in self._clients for key in client.scan_iter(count=1000)}
+        actual.add(f"{base}:failed")  # absent unless a job failed
+        assert actual == expected, (
+            f"leftover keys: {_summarize(actual - expected)}; missing keys: {_summarize(expected - actual)}"
+        )
 
 
-def _some(things: Any) -> str:
-    listed = [str(each) for each in things]
+def _summarize(items: Any) -> str:
+    listed = [str(each) for each in items]
     return f"{len(listed)} {listed[:5]}"

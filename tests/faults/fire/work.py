@@ -1,4 +1,4 @@
-"""What the processes under fire do: they do jobs, or produce them (``python -m tests.faults.fire.work``)."""
+"""Job handlers, and the producer (``python -m tests.faults.fire.work``)."""
 
 from __future__ import annotations
 
@@ -22,86 +22,94 @@ from outbox import Job, jobs, record
 from outbox.envelope import uuid7
 from outbox.errors import TransportError
 from outbox.transport import ListTransport
+from tests.support.waiting import fault_seconds
 
-QUEUE, OTHER = "mail", "errands"
-#: No unique constraint, so that a double effect is a row.
-TABLES = (
-    "CREATE TABLE public.letters (id uuid, due timestamptz, claimed timestamptz, begun timestamptz, delivery_count int)"
-)
-#: Longest delay, and a producer's mean pause between two jobs.
-DELAY_SECONDS, PAUSE_SECONDS = 2.0, 0.03
-_AGAIN, _SHARED, _SLOW, _FAILING = 0.1, 0.05, 0.03, 0.01
+QUEUE, IDLE_QUEUE = "mail", "idle"
+#: No unique constraint, so that duplicate effects are visible.
+TABLES = """
+    CREATE TABLE public.effects (id uuid, due timestamptz, claimed timestamptz, started timestamptz, delivery_count int)
+"""
+#: Maximum job delay, and a producer's mean interval between jobs.
+DELAY_SECONDS, PAUSE_SECONDS = fault_seconds(1, 2), 0.03
+#: Probabilities per job.
+_RESEND, _SHARED_ID, _SLOW, _FAILING = 0.1, 0.05, 0.03, 0.01
 
-clerk = Consumer("clerk", queues=[QUEUE], retry=Retry(attempts=1000, first_seconds=0.1, longest_seconds=1))
-runner = Consumer("runner", queues=[OTHER])
+worker = Consumer("worker", queues=[QUEUE], retry=Retry(attempts=1000, first_seconds=0.1, longest_seconds=1))
+scheduler = Consumer("scheduler", queues=[IDLE_QUEUE])
 
 
-@clerk.job("letter")
+@worker.job("letter")
 def write(job: Envelope, session: Session) -> dict[str, str]:
-    begun = datetime.now(UTC)  # Redis runs on this machine: its clock is ours
-    found = jobs.state(_lists(), QUEUE, job.id)
+    started = datetime.now(UTC)  # Redis is local, so it uses the same clock
+    found = jobs.state(_transport(), QUEUE, job.id)
     session.execute(
-        text("INSERT INTO public.letters VALUES (:id, :due, :claimed, :begun, :count)"),
+        text("INSERT INTO public.effects VALUES (:id, :due, :claimed, :started, :count)"),
         {
-            "id": job.id, "due": job.run_at, "begun": begun, "count": job.delivery_count,
+            "id": job.id,
+            "due": job.run_at,
+            "started": started,
+            "count": job.delivery_count,
             "claimed": found.since if found and found.status == "running" else None,
         },
-    )  # fmt: skip
+    )
     if random.random() < _SLOW:
-        time.sleep(random.uniform(0.05, 0.3))  # long enough to be killed in
+        time.sleep(random.uniform(0.05, 0.3))  # lets kills interrupt handlers
     if random.random() < _FAILING:
-        raise RuntimeError("now and then")
+        raise RuntimeError("random failure")
     return {"to": str(job.key)}
 
 
-@runner.job("errand")
-def run(job: Envelope, session: Session) -> None:
-    """There is none: these workers are there for the other queue's sake."""
+@scheduler.job("unused")
+def unused(job: Envelope, session: Session) -> None:
+    """Never called. These workers only reclaim the other queue's jobs."""
 
 
 @cache
-def _lists() -> ListTransport:
-    """This process's own: nobody asks for it before the fork."""
+def _transport() -> ListTransport:
+    """Create the transport on first use, which is after the fork."""
     return ListTransport.from_url(os.environ["REDIS_URL"], prefix=os.environ["OUTBOX_KEY_PREFIX"])
 
 
-class Book:
-    """A producer's file of what it was about to add, and what it was told to be accepted: what a kill cannot undo.
+class Journal:
+    """A producer's write-ahead log, which survives SIGKILL.
 
-    A line for each, in one write: a job is written down before it is added, and its id again, after a plus, when that is answered.
+    Each line is one write: the job before it is sent, then ``+ID`` once it is accepted.
     """
 
     def __init__(self, path: Path) -> None:
         path.touch()
         self._path = path
-        self._file = path.open("ab", buffering=0)
+
+    def _append(self, line: bytes) -> None:
+        with self._path.open("ab", buffering=0) as file:
+            file.write(line)
 
     def intend(self, job: Job) -> None:
         due = job.run_at.isoformat() if isinstance(job.run_at, datetime) else "-"
-        self._file.write(f"{job.id} {due} {job.priority} {job.lifo}\n".encode())
+        self._append(f"{job.id} {due} {job.priority} {job.lifo}\n".encode())
 
     def accepted(self, job: Job) -> None:
-        self._file.write(f"+{job.id}\n".encode())
+        self._append(f"+{job.id}\n".encode())
 
     def read(self) -> tuple[dict[uuid.UUID, Job], set[uuid.UUID]]:
-        """All jobs, and the ids of those that are in doubt."""
+        """Return all jobs, and the IDs of the unconfirmed ones."""
         found: dict[uuid.UUID, Job] = {}
-        doubtful: set[uuid.UUID] = set()
+        unconfirmed: set[uuid.UUID] = set()
         for line in self._path.read_text().splitlines():
             if line.startswith("+"):
-                doubtful.discard(uuid.UUID(line[1:]))
+                unconfirmed.discard(uuid.UUID(line[1:]))
                 continue
             job_id, due, priority, lifo = line.split()
             run_at = None if due == "-" else datetime.fromisoformat(due)
-            made = _job(uuid.UUID(job_id), run_at, priority, lifo == "True")
-            found[made.id] = made
-            doubtful.add(made.id)
-        return found, doubtful
+            job = _job(uuid.UUID(job_id), run_at, priority, lifo == "True")
+            found[job.id] = job
+            unconfirmed.add(job.id)
+        return found, unconfirmed
 
-    def settle(self, send: Callable[[Job], object]) -> dict[uuid.UUID, Job]:
-        """Add once more what is in doubt, with its id, as a producer does that was interrupted; returns all jobs."""
-        found, doubtful = self.read()
-        for job_id in doubtful:
+    def recover(self, send: Callable[[Job], object]) -> dict[uuid.UUID, Job]:
+        """Resend unconfirmed jobs with their original IDs, and return all jobs."""
+        found, unconfirmed = self.read()
+        for job_id in unconfirmed:
             send(found[job_id])
             self.accepted(found[job_id])
         return found
@@ -109,25 +117,33 @@ class Book:
 
 def _job(job_id: uuid.UUID, run_at: datetime | None, priority: Any, lifo: bool) -> Job:
     return Job(
-        queue=QUEUE, type="letter", id=job_id, key=str(job_id)[:4], payload={"text": "x" * 100},
-        run_at=run_at, priority=priority, lifo=lifo,
-    )  # fmt: skip
+        queue=QUEUE,
+        type="letter",
+        id=job_id,
+        key=str(job_id)[:4],
+        payload={"text": "x" * 100},
+        run_at=run_at,
+        priority=priority,
+        lifo=lifo,
+    )
 
 
-def _any_job() -> Job:
-    if random.random() < _SHARED:  # whoever else makes such a one in this tenth of a second gives it the same id
+def _random_job() -> Job:
+    if random.random() < _SHARED_ID:  # all producers derive the same ID within 0.1 s
         return _job(uuid.uuid5(uuid.NAMESPACE_OID, f"{time.time():.1f}"), None, "normal", False)
     later = datetime.now(UTC) + timedelta(seconds=random.uniform(0, DELAY_SECONDS))
     return _job(
-        uuid7(), random.choice((None, later)), random.choice(("high", "normal", "low")),
+        uuid7(),
+        random.choice((None, later)),
+        random.choice(("high", "normal", "low")),
         random.random() < 0.2,
-    )  # fmt: skip
+    )
 
 
 def sender(
     kind: Literal["record", "enqueue"], database_url: str, lists: Callable[[], ListTransport]
 ) -> Callable[[Job], object]:
-    """A function that adds a job, in either way."""
+    """Return a function that records or enqueues a job."""
     if kind == "enqueue":
         transport = lists()
 
@@ -136,7 +152,7 @@ def sender(
                 try:
                     jobs.enqueue(transport, job)
                     return
-                except TransportError:  # a busy machine
+                except TransportError:  # a timeout under load
                     time.sleep(0.1)
 
         return enqueue
@@ -151,17 +167,17 @@ def sender(
 
 
 def produce(kind: Any, path: str) -> None:
-    """Make jobs until we are killed."""
-    book, earlier = Book(Path(path)), list[Job]()
-    send = sender(kind, os.environ["DATABASE_URL"], _lists)
-    book.settle(send)
+    """Produce jobs until the process is killed."""
+    journal, earlier = Journal(Path(path)), list[Job]()
+    send = sender(kind, os.environ["DATABASE_URL"], _transport)
+    journal.recover(send)
     while True:
-        job = _any_job()
-        book.intend(job)
+        job = _random_job()
+        journal.intend(job)
         send(job)
-        book.accepted(job)
+        journal.accepted(job)
         earlier = [*earlier[-50:], job]
-        if random.random() < _AGAIN:  # it may be waiting, running, or done
+        if random.random() < _RESEND:  # the original may be queued, running or completed
             send(random.choice(earlier))
         time.sleep(random.uniform(0, 2 * PAUSE_SECONDS))
 
