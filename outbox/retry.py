@@ -64,27 +64,27 @@ def is_database_unavailable(error: BaseException | None) -> bool:
 def retry_until_done(
     call: Callable[[], T],
     *,
-    worth_retrying: Callable[[BaseException], bool],
-    longest_pause_seconds: float,
+    is_retryable: Callable[[BaseException], bool],
+    max_delay_seconds: float,
     stopping: Stop,
     failed: Callable[[BaseException], None],
     log: logging.Logger,
-    who: str,
+    component: str,
 ) -> T | None:
     """Retry `call` until it succeeds and return its result, or None if `stopping` is set first.
 
-    The delay doubles from 0.05 seconds up to `longest_pause_seconds`, less up to 25% jitter so that processes do not
+    The delay doubles from 0.05 seconds up to `max_delay_seconds`, less up to 25% jitter so that processes do not
     retry in step. An outage is logged when it begins, about every 30 seconds, and when it ends.
 
     Args:
         failed: Called after each failure, before the delay.
-        who: Prefix of log messages and actions, e.g. ``relay``.
+        component: Prefix of log messages and actions, e.g. ``relay``.
 
     Raises:
-        BaseException: Any error that `worth_retrying` rejects.
+        BaseException: Any error that `is_retryable` rejects.
     """
 
-    began, logged_at, action = 0.0, 0.0, who.partition(" ")[0]
+    began, logged_at, action = 0.0, 0.0, component.partition(" ")[0]
 
     def before_sleep(state: tenacity.RetryCallState) -> None:
         error = state.outcome.exception() if state.outcome else None
@@ -95,7 +95,7 @@ def retry_until_done(
         logged_at = now if notable else logged_at
         log.log(
             logging.WARNING if notable else logging.DEBUG,
-            "%s will retry after failed attempt %d: %s", who, state.attempt_number, one_line(error),
+            "%s will retry after failed attempt %d: %s", component, state.attempt_number, one_line(error),
             extra={"action": f"{action}_waits", "error": type(error).__name__},
         )  # fmt: skip
         failed(error)
@@ -103,9 +103,9 @@ def retry_until_done(
     def pause(seconds: float) -> None:
         stopping.wait(seconds)
 
-    backoff = tenacity.wait_exponential(multiplier=_FIRST_PAUSE_SECONDS, max=longest_pause_seconds)
+    backoff = tenacity.wait_exponential(multiplier=_FIRST_PAUSE_SECONDS, max=max_delay_seconds)
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(worth_retrying),
+        retry=tenacity.retry_if_exception(is_retryable),
         wait=lambda state: backoff(state) * random.uniform(0.75, 1),
         stop=lambda state: stopping.is_set(),
         sleep=pause,
@@ -117,6 +117,6 @@ def retry_until_done(
         return None
     if began and not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
         log.warning(
-            "%s resumed after %.1f s", who, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
+            "%s resumed after %.1f s", component, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
         )  # fmt: skip
     return result

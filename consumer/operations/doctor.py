@@ -15,21 +15,21 @@ from outbox.doctor import (
     Examination,
     Finding,
     Limits,
+    check_acl,
+    check_partition_privileges,
+    check_purge_privileges,
+    check_redis_servers,
     clocks,
     connect,
     database,
     error,
-    every_redis,
-    facts_of,
     ok,
-    partition_rights,
     partitions,
-    redis_rights,
+    query_servers,
     stream_unusable,
     tables,
     transactions,
     transport,
-    upkeep_rights,
     warning,
 )
 from outbox.errors import StreamUnusable
@@ -37,7 +37,7 @@ from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration
-from outbox.transport import Router, StreamInfo, side_stream, streams_of
+from outbox.transport import Router, StreamInfo, replay_stream, streams_of
 
 #: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
 _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
@@ -61,12 +61,12 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
                 if examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
                     examination.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
     streams = [stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))]
-    side_streams = [] if consumer.has_queues else [side_stream(topic, consumer.name) for topic in consumer.topics]
+    side_streams = [] if consumer.has_queues else [replay_stream(topic, consumer.name) for topic in consumer.topics]
     with closing(transport(settings)) as router:
-        servers = facts_of(examination, router)
+        servers = query_servers(examination, router)
         if servers:
-            examination.add(every_redis(servers, limits, _PAUSE_SHARE))
-            examination.add(redis_rights(router, [*streams, *side_streams], "consumer"))
+            examination.add(check_redis_servers(servers, limits, _PAUSE_SHARE))
+            examination.add(check_acl(router, [*streams, *side_streams], "consumer"))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings))
     examination.add(clocks(facts, servers, limits))
@@ -102,10 +102,10 @@ def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Fi
 
 def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) -> Iterator[Finding]:
     never_expire = settings.dead_letter_retention_days is None
-    yield upkeep_rights(
+    yield check_purge_privileges(
         connection, ledger.schema, MAINTENANCE if never_expire else merge_privileges(MAINTENANCE, DEAD_LETTERS)
     )
-    yield partition_rights(connection, ledger.schema, "processed_messages")
+    yield check_partition_privileges(connection, ledger.schema, "processed_messages")
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)
@@ -164,7 +164,7 @@ def _failures(ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float
     if counts["dead"]:
         yield warning(
             "dead-letters",
-            f"{counts['dead']:,} deliveries are dead-lettered ({by_reason['dead']})",
+            f"{counts['dead']:,} deliveries are dead-lettered (by reason: {by_reason['dead']})",
             f"These events were not applied. Inspect them: consumer dead list {ledger.consumer}{schema}.",
         )
     else:
@@ -223,7 +223,7 @@ def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iter
                 "Start the consumer, which creates the group. The relay republishes any lost events.",
             )
     if present == len(streams):
-        yield ok("groups", f"the group exists in all {present} streams")
+        yield ok("groups", "the group exists in every stream")
 
 
 def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:

@@ -16,6 +16,7 @@ from typing import Any
 from consumer.ledger import FailedMessage
 from consumer.operations.dead_letters import Kept
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
+from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of
 
@@ -51,7 +52,7 @@ def failure_line(item: FailedMessage) -> str:
         f"key {plain(item.key)}",
         f"version {'-' if item.version is None else item.version}",
         str(item.event_id or "-"),
-        f"{item.attempts} attempts",
+        format_count(item.attempts, "attempt"),
         plain(item.error_class),
         f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
     ]
@@ -113,7 +114,7 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     version = "-" if letter.version is None else letter.version
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
-    yield f"  reason    {plain(letter.reason)}, {letter.attempts} attempts"
+    yield f"  reason    {plain(letter.reason)}, {format_count(letter.attempts, 'attempt')}"
     yield f"  error     {plain(letter.error)}"
     yield f"  class     {plain(letter.error_class)}"
     yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
@@ -196,7 +197,7 @@ def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
         f"key {plain(failure.key)}",
         f"since {_optional_time(failure.last_failed_at)}",
         plain(failure.reason),
-        f"{failure.attempts} attempts",
+        format_count(failure.attempts, "attempt"),
         plain(failure.error_class),
         f"dead letter {failure.number}"
         if status == "failed"
@@ -287,13 +288,14 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         yield f"  ledger    consumer {consumer}: {item.outcomes.get(consumer, 'not processed')}"
     for _, failure, _ in item.waiting:
         next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
-        yield f"  waiting   {plain(failure.reason)}, {failure.attempts} attempts, next attempt {next_attempt}"
+        attempts = format_count(failure.attempts, "attempt")
+        yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {next_attempt}"
         yield f"  error     {plain(failure.error)}"
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)
         yield (
-            f"  dead      letter {failure.number}, {plain(failure.reason)}, {failure.attempts} attempts, "
-            f"dead-lettered {failed_at}"
+            f"  dead      letter {failure.number}, {plain(failure.reason)}, "
+            f"{format_count(failure.attempts, 'attempt')}, dead-lettered {failed_at}"
         )
         yield f"  error     {plain(failure.error)}"
     pairs = _pairs(item)

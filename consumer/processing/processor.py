@@ -112,7 +112,7 @@ class Processor:
         """Like `run`, but return only the outcomes."""
         return [item.outcome for item in self.run(deliveries, stopping, progress)]
 
-    def died(self, delivery: Delivery) -> Item:
+    def record_crash(self, delivery: Delivery) -> Item:
         """Record that a process died while handling this delivery."""
         item = decode(delivery, self._consumer, self._limits)
         item.failure = Failure(ProcessDied("process died while handling this event"), Cause.PROCESS)

@@ -106,7 +106,7 @@ class Supervisor:
             for slot in self._slots:
                 self._start(slot)
             _log.info(
-                "consumer %s started, %d processes of %d threads",
+                "consumer %s started: %d processes with %d threads each",
                 self._consumer.name,
                 self._settings.processes,
                 self._settings.threads,
@@ -130,7 +130,7 @@ class Supervisor:
             slot.pid = self._forker.fork(lambda unblock: self._work(slot, unblock))
         except OSError as error:  # no memory, too many processes
             self._schedule_restart(slot)
-            _log.error("cannot start a process now: %s", error, extra={"action": "fork_failed"})
+            _log.error("cannot start a worker process; will retry: %s", error, extra={"action": "fork_failed"})
 
     def _work(self, slot: _Slot, unblock: Callable[[], None]) -> int:
         """Run the workers in a child and return its exit code."""

@@ -84,7 +84,7 @@ class Claims:
                 if not self._closed.is_set():
                     _log.log(
                         logging.DEBUG if isinstance(error, TransportError) else logging.ERROR,
-                        "cannot renew claims now: %s",
+                        "cannot renew claims; will retry: %s",
                         error,
                         extra={"action": "not_renewed"},
                         exc_info=None if isinstance(error, TransportError) else error,

@@ -134,7 +134,7 @@ def _recover_leased(
 
 def _record_crash(processor: Processor, delivery: Delivery, recovered: RecoveredDeliveries) -> Item | None:
     """Record a crash against a delivery. Return None if it could not be recorded."""
-    item = processor.died(delivery)
+    item = processor.record_crash(delivery)
     done = item.outcome not in (None, Outcome.HELD)
     recovered.recorded += done
     recovered.held += not done

@@ -56,9 +56,9 @@ class Worker:
         transport: The source of deliveries. Default: streams and queues at ``settings.redis_url``.
         engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
         observer: Receives the measurements of `outbox.telemetry`.
-        note: Shared memory for the worker's state.
+        note: Shared memory for the worker's state. `WorkerPool` sets this and the next two; applications omit them.
         wills: Crash records of previous workers, which are recovered first.
-        suspects: Whether to lease suspected poison messages.
+        suspects: Whether to lease events that may have crashed a process. One thread per process does.
 
     Attributes:
         pulses: The worker's heartbeat, for `outbox.telemetry.health`.
@@ -152,18 +152,18 @@ class Worker:
             while not self._stopping.is_set():
                 counts = retry_until_done(
                     self.run_once,
-                    worth_retrying=_worth_retrying,
-                    longest_pause_seconds=self._settings.backoff_max_seconds,
+                    is_retryable=_is_retryable,
+                    max_delay_seconds=self._settings.backoff_max_seconds,
                     stopping=self._stopping,
                     failed=self._failed,
                     log=_log,
-                    who=f"consumer {self._consumer.name}",
+                    component=f"consumer {self._consumer.name}",
                 )
                 if counts is None:
                     break
                 if counts:
                     self._state.mark_progress()
-                self._beat()
+                self._update_heartbeat()
         finally:
             self.close()
 
@@ -234,7 +234,7 @@ class Worker:
         self._subscription.usable = None
         self._fetcher.limits.timer.trigger()
 
-    def _beat(self) -> None:
+    def _update_heartbeat(self) -> None:
         """Update the heartbeat after an iteration, reporting any unreadable streams."""
         if self._subscription.unreadable:
             self._state.heartbeat.record_progress()
@@ -296,5 +296,5 @@ def _prepare_threshold(settings: ConsumerSettings) -> int | Literal["direct"] | 
     return "direct" if wanted is None else None if wanted == "never" else wanted
 
 
-def _worth_retrying(error: BaseException) -> bool:
+def _is_retryable(error: BaseException) -> bool:
     return isinstance(error, TransportError | DatabaseUnavailable) or is_database_unavailable(error)

@@ -21,7 +21,7 @@ from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
 from outbox.scheduler import Scheduler, Timer
 from outbox.text.formatting import one_line
-from outbox.transport import side_stream, streams_of
+from outbox.transport import replay_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -36,7 +36,7 @@ _REPLAY_KEEP_SECONDS = 60.0
 #: Extra ledger retention before the oldest redeliverable event, to allow for clock skew.
 MARGIN_SECONDS = DAY_SECONDS
 #: Interval for removing abandoned worker names from the group.
-_NAMES_SECONDS = 60.0
+_STREAM_CLEANUP_SECONDS = 60.0
 
 
 class Maintenance:
@@ -56,7 +56,7 @@ class Maintenance:
         self._partitions_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_partitions, Timer(due_at))
         scheduler.every(0, subscription.refresh)  # validates the settings before anything is purged
         self._retention_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_retention, Timer(due_at))
-        self._names_timer = scheduler.every(_NAMES_SECONDS, self._maintain_streams, Timer(due_at))
+        self._stream_cleanup_timer = scheduler.every(_STREAM_CLEANUP_SECONDS, self._maintain_streams, Timer(due_at))
 
     def run_due(self) -> None:
         """Run the tasks that are due."""
@@ -72,7 +72,7 @@ class Maintenance:
         return _PURGE_SECONDS if more else self._partitions_timer.due_at - time.monotonic()
 
     def _maintain_streams(self) -> None:
-        self._names_timer.reset(_NAMES_SECONDS)  # a failed cleanup also waits for the next interval
+        self._stream_cleanup_timer.reset(_STREAM_CLEANUP_SECONDS)  # a failed cleanup also waits for the next interval
         self._subscription.remove_workers()
         if not self._consumer.has_queues:
             self._trim_replay_streams()
@@ -147,7 +147,7 @@ class Maintenance:
                 streams = streams_of(topic, self._settings.lanes.get(topic, 1))
                 events = sum(self._transport.inspect(stream).length for stream in streams)
                 _log.info(
-                    "consumer %s reads topic %s for the first time, starting with its stream: %d events. "
+                    "consumer %s reads topic %s for the first time, starting at the oldest stream entry (of %d). "
                     "To receive older events from the outbox, run: outbox replay --topic %s --group %s",
                     self._consumer.name,
                     topic,
@@ -173,7 +173,7 @@ class Maintenance:
             return False
         if name or rows or letters:
             _log.info(
-                "dropped %s of the ledger, %d old rows and %d dead letters",
+                "ledger retention removed %s, %d rows and %d dead letters",
                 name or "no partition",
                 rows,
                 letters,
@@ -185,4 +185,4 @@ class Maintenance:
         """Trim this consumer's replay streams, which are its own responsibility."""
         for topic in self._consumer.topics:
             with contextlib.suppress(TransportError):
-                self._transport.inspect(side_stream(topic, self._consumer.name), keep_seconds=_REPLAY_KEEP_SECONDS)
+                self._transport.inspect(replay_stream(topic, self._consumer.name), keep_seconds=_REPLAY_KEEP_SECONDS)

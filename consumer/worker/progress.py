@@ -54,7 +54,7 @@ class ProgressReporter:
         if counts[APPLIED] and not self._has_applied:  # log only the first success
             self._has_applied = True
             _log.info(
-                "consumer %s has applied the first events since its start: %d",
+                "consumer %s applied its first events since startup: %d",
                 self._consumer.name,
                 counts[APPLIED],
                 extra={"action": "first_applied", "events": counts[APPLIED]},
@@ -63,7 +63,7 @@ class ProgressReporter:
         if self._observed and counts[APPLIED]:
             self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
         _log.debug(
-            "a batch of %d in %.3f s: %s",
+            "processed %d deliveries in %.3f s: %s",
             len(batch),
             seconds,
             ", ".join(f"{n} {outcome}" for outcome, n in counts.items()),

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
 from outbox.scheduler import Timer
-from outbox.transport import StreamInfo, side_stream, streams_of
+from outbox.transport import StreamInfo, replay_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -35,7 +35,7 @@ class Subscription:
             stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))
         ]
         if not consumer.has_queues:
-            self.streams += [side_stream(topic, consumer.name) for topic in consumer.topics]
+            self.streams += [replay_stream(topic, consumer.name) for topic in consumer.topics]
         self.usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self.opened = False  # this worker's name may be registered in the groups
         self.unreadable: dict[str, float] = {}  # unreadable streams, with the time of the next warning

@@ -29,7 +29,7 @@ from outbox.envelope import is_queue
 from outbox.operations import replay as replays
 from outbox.retry import Stop
 from outbox.text.counts import format_count
-from outbox.transport import side_stream, streams_of
+from outbox.transport import replay_stream, streams_of
 
 
 def drop_group(
@@ -129,7 +129,7 @@ def replay(
         typer.echo(f"{format_count(total, 'event')} selected for replay to {recipients}", err=as_json)
         for found in chosen:
             streams = (
-                [side_stream(found.topic, group)]
+                [replay_stream(found.topic, group)]
                 if group and not is_queue(found.topic)
                 else streams_of(found.topic, settings.lanes.get(found.topic, 1))
             )

@@ -112,7 +112,7 @@ def table_lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _failure_counts(group: operations.GroupStatus | operations.SideStreamStatus) -> str:
+def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatus) -> str:
     """Format the consumer's counts of waiting events and dead letters."""
     dead = (
         ", ? dead letters"

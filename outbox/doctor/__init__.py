@@ -26,8 +26,15 @@ from outbox.doctor.findings import (
     split_remedy,
     warning,
 )
-from outbox.doctor.postgres_checks import database, partition_rights, partitions, tables, transactions, upkeep_rights
-from outbox.doctor.redis_checks import every_redis, facts_of, redis, redis_rights, stream_unusable
+from outbox.doctor.postgres_checks import (
+    check_partition_privileges,
+    check_purge_privileges,
+    database,
+    partitions,
+    tables,
+    transactions,
+)
+from outbox.doctor.redis_checks import check_acl, check_redis_servers, query_servers, redis, stream_unusable
 from outbox.doctor.relay import examine
 
 __all__ = [
@@ -35,25 +42,25 @@ __all__ = [
     "Examination",
     "Finding",
     "Limits",
+    "check_acl",
+    "check_partition_privileges",
+    "check_purge_privileges",
+    "check_redis_servers",
     "clocks",
     "connect",
     "dangerous",
     "database",
     "error",
-    "every_redis",
     "examine",
-    "facts_of",
     "is_outage",
     "ok",
-    "partition_rights",
     "partitions",
+    "query_servers",
     "redis",
-    "redis_rights",
     "split_remedy",
     "stream_unusable",
     "tables",
     "transactions",
     "transport",
-    "upkeep_rights",
     "warning",
 ]

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
-from outbox.doctor.postgres_checks import partition_rights, partitions, upkeep_rights
+from outbox.doctor.postgres_checks import check_partition_privileges, check_purge_privileges, partitions
 from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitions import MOVED_ROWS
 from outbox.postgres.roles import MAINTENANCE
-from outbox.relay.streams import own_markers, stale_reason
+from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import (
     Connection,
@@ -66,8 +66,8 @@ class PublishingState:
 def check_outbox(
     connection: Connection, store: Store, settings: RelaySettings, known: OutboxFacts
 ) -> Iterator[Finding]:
-    yield upkeep_rights(connection, settings.schema_name, MAINTENANCE)
-    yield partition_rights(connection, settings.schema_name, "outbox")
+    yield check_purge_privileges(connection, settings.schema_name, MAINTENANCE)
+    yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
     with read_only_transaction(connection):
         heads, known.progress = store.batches.heads(connection), store.groups.progress(connection)
@@ -203,7 +203,7 @@ def check_publishing(
     """Check that recorded events are published and that their topics have consumers."""
     newest = {head.stream: head.seq for head in known.heads}
     upcoming = {stream for topic in known.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
-    markers = own_markers(router, known.outbox, router.markers(sorted({*newest, *upcoming})))
+    markers = check_marker_owners(router, known.outbox, router.markers(sorted({*newest, *upcoming})))
     for stream, found in markers.items():
         if isinstance(found, OtherOutbox):
             yield stream_unusable(stream, found)

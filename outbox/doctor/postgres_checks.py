@@ -161,7 +161,7 @@ def tables(connection: Connection, branch: schemas.Branch, schema: str, wanted: 
     yield ok("schema-revision", f"the {branch} tables in schema {schema} are at revision {revision}")
 
 
-def upkeep_rights(connection: Connection, schema: str, wanted: Mapping[str, str]) -> Finding:
+def check_purge_privileges(connection: Connection, schema: str, wanted: Mapping[str, str]) -> Finding:
     """Check the `wanted` privileges, which are needed only to purge old data."""
     with read_only_transaction(connection):
         missing = missing_privileges(connection, schema, wanted)
@@ -174,7 +174,7 @@ def upkeep_rights(connection: Connection, schema: str, wanted: Mapping[str, str]
     )
 
 
-def partition_rights(connection: Connection, schema: str, table: str) -> Finding:
+def check_partition_privileges(connection: Connection, schema: str, table: str) -> Finding:
     """Check that this role can create and drop partitions."""
     with read_only_transaction(connection):
         allowed = may_partition(connection, schema, table)

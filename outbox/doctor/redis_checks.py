@@ -24,13 +24,13 @@ _PROBE_STREAM = "doctor"
 _FULL_PROBES: Final = 10
 
 
-def facts_of(examination: Examination, router: Router) -> list[ServerFacts]:
+def query_servers(examination: Examination, router: Router) -> list[ServerFacts]:
     """Query the properties of the server or of each cluster primary. A failure is recorded as a finding."""
     results = [examination.attempt(partial(router.facts, node)) for node in examination.attempt(router.nodes) or ()]
     return [facts for facts in results if facts is not None]
 
 
-def every_redis(servers: Sequence[ServerFacts], limits: Limits, pause_share: float) -> Iterator[Finding]:
+def check_redis_servers(servers: Sequence[ServerFacts], limits: Limits, pause_share: float) -> Iterator[Finding]:
     """Run `redis` for each server. Report problems per node, and passed checks once."""
     if len(servers) == 1:
         yield from redis(servers[0], limits, pause_share)
@@ -217,7 +217,7 @@ def _unmet_wait_settings(facts: ServerFacts, settings: RelaySettings) -> Iterato
         yield f"OUTBOX_WAIT_AOF is {settings.wait_aof}, but appendonly is off: {consequence}"
 
 
-def redis_rights(router: Router, streams: Sequence[str], side: Literal["relay", "consumer"]) -> Iterator[Finding]:
+def check_acl(router: Router, streams: Sequence[str], side: Literal["relay", "consumer"]) -> Iterator[Finding]:
     """Check ACL permissions on results streams by probing commands without side effects.
 
     A full probe is slow, so streams beyond the first `_FULL_PROBES` get one only if they fail a read and write probe.

@@ -9,7 +9,7 @@ from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import Finding, Limits
 from outbox.doctor.outbox_checks import OutboxFacts, check_groups, check_outbox, check_publishing, check_retention
 from outbox.doctor.postgres_checks import database, tables, transactions
-from outbox.doctor.redis_checks import check_wait_settings, every_redis, facts_of, redis_rights
+from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_wait_settings, query_servers
 from outbox.postgres.roles import PUBLISHING
 from outbox.settings import RelaySettings
 from outbox.store import (
@@ -32,11 +32,11 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
         with closing(connection):
             _check_database(examination, connection, settings, limits, known, consumer_schema)
     with closing(transport(settings)) as router:
-        servers = facts_of(examination, router)
+        servers = query_servers(examination, router)
         if servers:
-            examination.add(every_redis(servers, limits, settings.max_memory_share))
+            examination.add(check_redis_servers(servers, limits, settings.max_memory_share))
             examination.add(check_wait_settings(servers, settings))
-            examination.add(redis_rights(router, known.streams, "relay"))
+            examination.add(check_acl(router, known.streams, "relay"))
             examination.add(check_groups(router, known.progress, limits))
             if known.published is not None:
                 examination.add(check_publishing(router, known.published, known.progress, settings))

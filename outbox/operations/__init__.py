@@ -18,7 +18,7 @@ from outbox.operations.models import (
     GroupStatus,
     Overview,
     QueueStatus,
-    SideStreamStatus,
+    ReplayStreamStatus,
     Status,
     StreamStatus,
 )
@@ -31,7 +31,7 @@ __all__ = [
     "GroupStatus",
     "Overview",
     "QueueStatus",
-    "SideStreamStatus",
+    "ReplayStreamStatus",
     "Status",
     "StreamStatus",
     "drop_group",

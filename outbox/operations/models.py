@@ -76,7 +76,7 @@ class StreamStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class SideStreamStatus:
+class ReplayStreamStatus:
     """The status of a per-consumer replay stream, which the consumer trims itself.
 
     Attributes:
@@ -118,7 +118,7 @@ class Status:
     redis_error: str | None
     unsealed: dict[str, tuple[int, float]]
     streams: list[StreamStatus]
-    side_streams: list[SideStreamStatus]
+    side_streams: list[ReplayStreamStatus]
     stale: str | None = None
     moved: bool = False
 

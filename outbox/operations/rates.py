@@ -183,7 +183,7 @@ def _consumer_problems(found: Overview) -> Iterator[Finding]:
         yield warning(
             "dead-letters",
             f"consumer {consumer} has {format_count(count, 'dead letter')}",
-            f"List them: consumer dead list {consumer}",
+            f"Run `consumer dead list {consumer}`.",
         )
     for queue in found.queues or ():
         if queue.orphaned:

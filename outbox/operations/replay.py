@@ -1,7 +1,7 @@
 """Republish outbox events with their original IDs, to all consumers or to one.
 
 A replay to all consumers appends to the regular streams, and consumers deduplicate. A replay to one consumer uses a
-per-consumer replay stream for each topic (`outbox.transport.side_stream`). A queue has only one consumer, so both
+per-consumer replay stream for each topic (`outbox.transport.replay_stream`). A queue has only one consumer, so both
 modes add the jobs that are not already outstanding.
 
 A replay reports progress in small steps and can be resumed after any of them. It is rate-limited, and waits while Redis
@@ -22,11 +22,11 @@ from itertools import islice
 
 from outbox.envelope import is_queue, wire
 from outbox.errors import SettingsError, StreamUnusable, TooLarge, TransportError
-from outbox.relay.streams import own_markers
+from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
-from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, side_stream, stream_of
+from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stream, stream_of
 
 _log = logging.getLogger("outbox.replay")
 
@@ -251,7 +251,7 @@ class _ReplayPublisher:
             topic = row[TOPIC]
             lanes = self._settings.lanes.get(topic, 1)
             dedicated = self._consumer if not is_queue(topic) else None
-            stream = side_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
+            stream = replay_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
             streams.setdefault(stream, []).append(row)
         for stream, chunk in streams.items():
             if not self._with_retries(lambda: self._wait_for_capacity(stream) and self._append(stream, chunk)):  # noqa: B023  # called here
@@ -261,12 +261,12 @@ class _ReplayPublisher:
     def _with_retries(self, call: Callable[[], bool]) -> bool | None:
         return retry_until_done(
             call,
-            worth_retrying=_worth_retrying,
-            longest_pause_seconds=self._settings.backoff_max_seconds,
+            is_retryable=_is_retryable,
+            max_delay_seconds=self._settings.backoff_max_seconds,
             stopping=self._stopping,
             failed=lambda _: None,
             log=_log,
-            who="replay",
+            component="replay",
         )
 
     # --- publishing ---
@@ -309,7 +309,7 @@ class _ReplayPublisher:
         Raises:
             _EntriesLost: The counter was reset or has decreased since this replay's last step.
         """
-        found = own_markers(self._transport, self._outbox, self._transport.markers([stream]))[stream]
+        found = check_marker_owners(self._transport, self._outbox, self._transport.markers([stream]))[stream]
         if isinstance(found, TransportError):
             raise found
         count: tuple[str | int | None, int] = (None, 0)
@@ -368,7 +368,7 @@ def _random() -> str:
     return secrets.token_hex(8)
 
 
-def _worth_retrying(error: BaseException) -> bool:
+def _is_retryable(error: BaseException) -> bool:
     return isinstance(error, TransportError) and not (
         isinstance(error, StreamUnusable) and error.code in _PERMANENT_ERRORS
     )

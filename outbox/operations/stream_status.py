@@ -11,12 +11,12 @@ from outbox.envelope import is_queue
 from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
-from outbox.operations.models import GroupStatus, SideStreamStatus, Status, StreamStatus
+from outbox.operations.models import GroupStatus, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
-from outbox.relay.streams import own_markers, stale_reason
+from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
-from outbox.transport import GroupState, Marker, Router, StreamState, side_stream, topic_of
+from outbox.transport import GroupState, Marker, Router, StreamState, replay_stream, topic_of
 
 T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
@@ -64,7 +64,7 @@ def collect_status(
     states: Mapping[str, StreamState | TransportError] = {}
     try:
         share = transport.memory_share()
-        markers = own_markers(transport, outbox, transport.markers([head.stream for head in heads]))
+        markers = check_marker_owners(transport, outbox, transport.markers([head.stream for head in heads]))
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
     except TransportError as error:
         redis_error = error
@@ -216,16 +216,16 @@ def groups_by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
     return found
 
 
-def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredState) -> list[SideStreamStatus]:
+def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredState) -> list[ReplayStreamStatus]:
     """Return the replay streams with entries or failures. Without a transport, use only PostgreSQL data."""
     owners = {
-        side_stream(topic_of(stream), name): name
+        replay_stream(topic_of(stream), name): name
         for stream, names in stored.groups.items()
         if not is_queue(stream)
         for name in names
     }
     for stream, consumer in {**(stored.dead or {}), **(stored.waiting or {})}:
-        if topic_of(stream) in topics and stream == side_stream(topic_of(stream), consumer):
+        if topic_of(stream) in topics and stream == replay_stream(topic_of(stream), consumer):
             owners[stream] = consumer
     states: Mapping[str, StreamState | TransportError] = {}
     try:
@@ -259,7 +259,7 @@ def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredS
         if state.length or dead or waiting or (group and group.pending):
             entries = None if transport is None else state.length
             found.append(
-                SideStreamStatus(
+                ReplayStreamStatus(
                     stream, name, entries, undelivered, group.pending if group else 0, _age(group), dead, waiting
                 )
             )

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from outbox.envelope import Run
 from outbox.errors import AlreadySealed, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
-from outbox.relay.streams import Streams, own_markers
+from outbox.relay.streams import Streams, check_marker_owners
 from outbox.store import Batch, Connection, StreamPart, moves
 from outbox.transport import Marker, Part
 
@@ -81,7 +81,7 @@ class EpochTracker:
             if isinstance(marker, Marker)
             and (marker.seq, marker.token) != (self._streams[name].seq, self._streams[name].token)
         }
-        return {**found, **(own_markers(self._context.transport, self.identity, behind) if behind else {})}
+        return {**found, **(check_marker_owners(self._context.transport, self.identity, behind) if behind else {})}
 
     def verify(self, found: Mapping[str, Marker]) -> None:
         """Verify that this database has the newest epoch and is therefore the active publisher.

@@ -84,16 +84,16 @@ class Relay:
             while not self._context.stopping.is_set():
                 counts = retry_until_done(
                     self.run_once,
-                    worth_retrying=is_retryable,
-                    longest_pause_seconds=self._context.settings.backoff_max_seconds,
+                    is_retryable=is_retryable,
+                    max_delay_seconds=self._context.settings.backoff_max_seconds,
                     stopping=self._context.stopping,
                     failed=self._on_failure,
                     log=_log,
-                    who="relay",
+                    component="relay",
                 )
                 if counts is None:
                     break
-                self._beat()
+                self._update_heartbeat()
                 now = time.monotonic()
                 if counts.sealed or counts.repaired:
                     idle_since = now
@@ -119,7 +119,7 @@ class Relay:
         self._context.heartbeat.record_failure(outage_reason(error))
         self._context.disconnect()
 
-    def _beat(self) -> None:
+    def _update_heartbeat(self) -> None:
         """Record a completed iteration, and any failing streams, in the heartbeat."""
         if self._failures.codes:
             self._context.heartbeat.record_progress()

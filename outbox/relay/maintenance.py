@@ -10,7 +10,7 @@ import logging
 import psycopg
 
 from outbox.relay.context import RelayContext
-from outbox.relay.retention import drop_old
+from outbox.relay.retention import purge_expired
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
@@ -64,7 +64,7 @@ class OutboxMaintenance:
         else:
             return
         try:
-            dropped = drop_old(
+            dropped = purge_expired(
                 self._context.store, connection, settled, before, self._context.settings.retention_seconds
             )
         except psycopg.errors.InsufficientPrivilege as error:

@@ -25,7 +25,7 @@ class Dropped:
     batches: int
 
 
-def drop_old(store: Store, connection: Connection, settled: Window, before: int, keep_seconds: float) -> Dropped:
+def purge_expired(store: Store, connection: Connection, settled: Window, before: int, keep_seconds: float) -> Dropped:
     """Drop settled rows, and batches numbered below `before`, that are older than `keep_seconds`.
 
     Each call does a bounded amount of work; repeat until nothing is dropped. Concurrent calls are safe: each step

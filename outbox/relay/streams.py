@@ -103,7 +103,7 @@ class Streams(dict[str, Stream]):
                 self[group.stream].acked[group.name] = group.acked
 
 
-def own_markers(
+def check_marker_owners(
     transport: Transport, outbox: str, markers: Mapping[str, Marker | TransportError | None]
 ) -> dict[str, Marker | TransportError | None]:
     """Replace the markers of streams owned by another outbox with errors.

@@ -8,7 +8,7 @@
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.transport.memory import MemoryTransport
-from outbox.transport.naming import CONSUMER_NAME, queue_of, side_stream, stream_of, streams_of, topic_of
+from outbox.transport.naming import CONSUMER_NAME, queue_of, replay_stream, stream_of, streams_of, topic_of
 from outbox.transport.protocol import Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.replies import is_too_old
@@ -58,7 +58,7 @@ __all__ = [
     "is_queue",
     "is_too_old",
     "queue_of",
-    "side_stream",
+    "replay_stream",
     "stream_of",
     "streams_of",
     "topic_of",

@@ -28,7 +28,7 @@ def streams_of(topic: str, lanes: int) -> list[str]:
 CONSUMER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,99}")
 
 
-def side_stream(topic: str, consumer: str) -> str:
+def replay_stream(topic: str, consumer: str) -> str:
     """Return the name of a consumer's private replay stream for a topic."""
     return f"{topic}:@{consumer}"
 

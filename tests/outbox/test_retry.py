@@ -8,6 +8,7 @@ from functools import partial
 import psycopg
 import pytest
 
+from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError, TransportUnavailable
 from outbox.relay.loop import is_retryable
 from outbox.retry import Stop, retry_until_done
@@ -34,8 +35,8 @@ def pauses(tries: int) -> list[float]:
             raise ConnectionError
 
     retry_until_done(
-        call, worth_retrying=lambda _: True, longest_pause_seconds=1.0, stopping=stopping, failed=lambda _: None,
-        log=logging.getLogger("test"), who="test",
+        call, is_retryable=lambda _: True, max_delay_seconds=1.0, stopping=stopping, failed=lambda _: None,
+        log=logging.getLogger("test"), component="test",
     )  # fmt: skip
     return stopping.pauses
 
@@ -49,6 +50,12 @@ def pauses(tries: int) -> list[float]:
 )  # fmt: skip
 def test_relay_retries_transient_errors(error: Exception, again: bool) -> None:
     assert is_retryable(error) is again
+
+
+def test_default_delays_bound_recovery_at_five_seconds() -> None:
+    """tests/faults/test_recovery.py tests the recovery itself, with shorter delays."""
+    delays = ("redis_timeout_seconds", "backoff_max_seconds", "block_seconds")
+    assert sum(ConsumerSettings.model_fields[name].default for name in delays) <= 5
 
 
 def test_o_51_backoff_grows_to_the_maximum_with_jitter() -> None:
@@ -74,12 +81,12 @@ def test_stop_during_an_outage_does_not_log_recovery(caplog: pytest.LogCaptureFi
         stopping = RecordingStop()
         retry_until_done(
             partial(call, stopping, stops=stops),
-            worth_retrying=lambda _: True,
-            longest_pause_seconds=1.0,
+            is_retryable=lambda _: True,
+            max_delay_seconds=1.0,
             stopping=stopping,
             failed=lambda _: None,
             log=logging.getLogger("test"),
-            who="test",
+            component="test",
         )
         actions = [vars(record)["action"] for record in caplog.records]
         assert actions == (["test_waits"] if stops else ["test_waits", "test_goes_on"])

@@ -110,7 +110,7 @@ def test_show_prints_job_payloads_only_on_request(jobs: JobCommands, worker: Wor
     for words in (
         "consumer mailer: applied",
         "next attempt 2",
-        "rejected, 1 attempts",
+        "rejected, 1 attempt",
         "no such address\\x1b[2J",
         "not processed",
     ):

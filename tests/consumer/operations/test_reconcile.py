@@ -20,7 +20,7 @@ from consumer.operations.reconcile import Report, reconcile
 from outbox.embedded import ValkeyServer
 from outbox.postgres import schema as schemas
 from outbox.store import Store
-from outbox.transport import side_stream
+from outbox.transport import replay_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
@@ -197,7 +197,7 @@ def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness) -> None:
     harness.redis.delete(harness.key())
     harness.make_tables()
     repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0", "--repair", "--rate")
-    side = side_stream(TOPIC, "ledger")
+    side = replay_stream(TOPIC, "ledger")
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder) / "log"
         process = harness.start(*repair, "100", log=log)
@@ -288,6 +288,6 @@ def test_a_large_comparison_is_exact_and_uses_bounded_memory(harness: RelayHarne
     counts = {kind: found[f"{kind}_count"] for kind in ("missing", "late", "extra")}
     assert counts == {"missing": 50_000, "late": 20_000, "extra": 110_000}
     assert {kind: len(set(found[kind])) for kind in counts} == counts
-    assert harness.length(side_stream(TOPIC, "ledger")) == 50_000
-    assert set(harness.ids(side_stream(TOPIC, "ledger"))) == set(found["missing"])
+    assert harness.length(replay_stream(TOPIC, "ledger")) == 50_000
+    assert set(harness.ids(replay_stream(TOPIC, "ledger"))) == set(found["missing"])
     assert int(peak_kib) < 160 * 1024, "130 MiB are usual"

@@ -69,22 +69,22 @@ def test_o_62_crashes_during_retries_are_counted(database: Database, engine: sql
 def test_o_62_crash_is_recorded_against_the_running_event(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(wallet(), engine, limits=ProcessingLimits(max_deliveries=3))
     fields = entry()
-    assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is RETRY
+    assert processor.record_crash(Delivery(TOPIC, "1-0", fields, 1)).outcome is RETRY
     assert failing(database) == ("failed", 0, 1, 1)
-    assert processor.died(Delivery(TOPIC, "1-0", fields, 1)).outcome is DUPLICATE  # reported twice
+    assert processor.record_crash(Delivery(TOPIC, "1-0", fields, 1)).outcome is DUPLICATE  # reported twice
     for starts in (2, 3):
         database.let_go()
         ((leased,), _) = processor.due(60, 10)
         assert isinstance(leased, LeasedRetry)
         assert leased.starts == starts
-        assert processor.died(leased).outcome is (RETRY if starts == 2 else DEAD)
+        assert processor.record_crash(leased).outcome is (RETRY if starts == 2 else DEAD)
     assert database.dead == ["process_died"]
     assert database.one("SELECT attempts FROM public.dead_letters") == 3, (
         "the count must match that of a Redis delivery"
     )
     done = deliveries(entry())
     assert processor.process(done) == [APPLIED]
-    assert processor.died(done[0]).outcome is DUPLICATE  # it was committed before the process ended
+    assert processor.record_crash(done[0]).outcome is DUPLICATE  # it was committed before the process ended
     assert database.effects == 1
 
 

@@ -20,7 +20,7 @@ from consumer import Envelope, Retry
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.loop import _worth_retrying
+from consumer.worker.loop import _is_retryable
 from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import connections
@@ -271,7 +271,7 @@ def test_concurrent_migration_costs_no_attempt(raw: bool, database: Database, st
 
 
 def test_loop_continues_only_after_transient_errors() -> None:
-    assert _worth_retrying(psycopg.OperationalError("refused"))
-    assert _worth_retrying(psycopg.errors.lookup("25006")("read-only"))
-    assert not _worth_retrying(psycopg.errors.lookup("42P01")("no table"))
-    assert not _worth_retrying(psycopg.errors.lookup("57014")("somebody else's time-out"))
+    assert _is_retryable(psycopg.OperationalError("refused"))
+    assert _is_retryable(psycopg.errors.lookup("25006")("read-only"))
+    assert not _is_retryable(psycopg.errors.lookup("42P01")("no table"))
+    assert not _is_retryable(psycopg.errors.lookup("57014")("somebody else's time-out"))

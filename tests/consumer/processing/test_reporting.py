@@ -109,5 +109,5 @@ def test_one_debug_line_for_each_batch(
     start(wallet(), transport).run_once()
     lines = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "batch"]
     assert len(lines) == 1
-    assert "a batch of 3" in lines[0]
+    assert "3 deliveries" in lines[0]
     assert "2 applied, 1 ignored" in lines[0]

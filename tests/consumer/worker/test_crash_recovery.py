@@ -159,7 +159,7 @@ def test_unexplained_crash_increments_every_delivery_count(scenario: CrashScenar
 def leased(scenario: CrashScenario) -> tuple[Any, list[int]]:
     """Lease all deliveries as retries of the crashed worker. Return the lease token and the row IDs."""
     for delivery in scenario.deliveries:
-        scenario.processor.died(delivery)
+        scenario.processor.record_crash(delivery)
     scenario.connection.execute("UPDATE message_failures SET starts = 0, next_attempt_at = now()")
     rows, _ = scenario.processor.due(600, 100)
     scenario.transport.ack("ledger", scenario.deliveries)

@@ -13,7 +13,7 @@ import pytest
 import redis as redis_py
 
 from outbox import doctor
-from outbox.doctor import Finding, Limits, examine, redis_rights
+from outbox.doctor import Finding, Limits, check_acl, examine
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.transport import Router, ServerFacts, StreamTransport
 from outbox.transport.stream.probes import PROBES, command_name
@@ -151,7 +151,7 @@ def test_names_each_denied_command(name: str, side: Any, own_valkey: Callable[..
         assert {"HMGET", "XPENDING"} <= set(transport.refused("b", side))
     with closing(Router.from_url(url)) as router:
         many = [*(["a"] * 30), "b", "a"]
-        (found,) = redis_rights(router, many, side)  # including a stream beyond the fully probed ones
+        (found,) = check_acl(router, many, side)  # including a stream beyond the fully probed ones
         assert found.level == "error"
         assert "on stream b" in found.what
 

@@ -17,7 +17,7 @@ from outbox.errors import OtherOutbox, SettingsError, TooLarge
 from outbox.operations import opened
 from outbox.operations.replay import EVENTS_PER_SECOND, Selection, Step, replay, survey
 from outbox.store import Store
-from outbox.transport import side_stream
+from outbox.transport import replay_stream
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import run_replay
 from tests.support.stops import RecordedWaits
@@ -94,7 +94,7 @@ def test_replays_to_a_single_consumer(harness: RelayHarness) -> None:
     harness.db.execute("TRUNCATE public.effects, public.processed_messages")
     run_replay(harness, consumer="ledger")
     assert harness.length() == 30, "the shared stream is unchanged"
-    assert harness.length(side_stream(TOPIC, "ledger")) == 30
+    assert harness.length(replay_stream(TOPIC, "ledger")) == 30
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
@@ -110,7 +110,7 @@ def test_inspection_is_bounded_and_preserves_group_progress(harness: RelayHarnes
     assert harness.one(acked) == 1
     steps = run_replay(harness, consumer, batch_bytes=1024)
     assert len(steps) > 10
-    (group,) = harness.transport().inspect(side_stream(TOPIC, consumer) if consumer else TOPIC).groups
+    (group,) = harness.transport().inspect(replay_stream(TOPIC, consumer) if consumer else TOPIC).groups
     assert 0 < group.undelivered <= 6
     drain(relay)
     assert harness.one(acked) == 1
@@ -222,7 +222,7 @@ def test_batch_selection_includes_late_commits(harness: RelayHarness) -> None:
         list(replay(store, connection, transport, harness.settings(), selection, consumer="x"))
         wanted = set().union(*inside[first - 1 : last])
         for topic in (TOPIC, "other"):
-            assert harness.ids(side_stream(topic, "x")) == [one for one in harness.outbox(topic) if one in wanted]
+            assert harness.ids(replay_stream(topic, "x")) == [one for one in harness.outbox(topic) if one in wanted]
         for wrong in ((0, 1), (1, newest.seq + 1), (3, 2)):
             with pytest.raises(SettingsError, match=f"batches: .* 1 to {newest.seq}"):
                 survey(store, connection, Selection(batches=wrong))
@@ -232,7 +232,7 @@ def test_steps_are_bounded_in_bytes(harness: RelayHarness) -> None:
     ids = harness.write(5, payload={"x": "x" * 600}) + harness.write(2, payload={"x": "x" * 5000}) + harness.write(1)
     drain(harness.relay())
     assert [step.events for step in run_replay(harness, "x", batch_bytes=1024)] == [2, 4, 6, 7, 8]
-    assert harness.ids(side_stream(TOPIC, "x")) == ids
+    assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
 def test_respects_the_rate_limit(harness: RelayHarness) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from outbox.transport import side_stream
+from outbox.transport import replay_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 def test_unusable_stream_fails_with_a_resume_command(harness: RelayHarness) -> None:
     harness.write(3)
     drain(harness.relay())
-    harness.redis.set(harness.key(side_stream(TOPIC, "x")), "no stream")
+    harness.redis.set(harness.key(replay_stream(TOPIC, "x")), "no stream")
     done = command(harness, "--group", "x", "--yes")
     assert done.returncode == 1
     assert "stopped after 0 events; resume with: outbox replay --group x --rate 2000.0 --after 0 --yes" in done.stderr
@@ -50,7 +50,7 @@ def test_command_previews_and_requires_confirmation(harness: RelayHarness) -> No
     assert f"  {TOPIC}:@wallet: 3, " in done.stdout
     assert "3 events republished" in done.stdout
     assert "wallet is not registered" in done.stderr
-    assert harness.ids(side_stream(TOPIC, "wallet")) == ids[2:]
+    assert harness.ids(replay_stream(TOPIC, "wallet")) == ids[2:]
     for option, value, rule in (
         ("--since", "yesterday", "--since: "),
         ("--batch", "1-2-3", "--batch: "),
@@ -69,14 +69,14 @@ def test_excludes_events_recorded_during_the_replay(harness: RelayHarness) -> No
     ids = harness.write(300)
     drain(harness.relay())
     process = start_process(harness, "--group", "x", "--rate", "200")
-    side = side_stream(TOPIC, "x")
+    side = replay_stream(TOPIC, "x")
     eventually(lambda: harness.length(side) > 0)
     harness.write(300)
     output, _ = process.communicate(timeout=30)
     assert output.splitlines()[-1] == "300 events republished"
     assert harness.ids(side) == ids
     fast = command(harness, "--rate", "inf", "--group", "y", "--yes")
-    assert (fast.returncode, harness.length(side_stream(TOPIC, "y"))) == (0, 600), fast.stderr
+    assert (fast.returncode, harness.length(replay_stream(TOPIC, "y"))) == (0, 600), fast.stderr
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])

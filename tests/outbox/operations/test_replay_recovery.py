@@ -21,7 +21,7 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import TransportError
 from outbox.operations import opened
 from outbox.operations.replay import Selection, Step, replay
-from outbox.transport import Marker, Part, StreamTransport, side_stream
+from outbox.transport import Marker, Part, StreamTransport, replay_stream
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import command, run_replay, server_urls, start_process
@@ -81,7 +81,7 @@ def test_pauses_at_the_stream_length_limit_and_resumes(
     drain(harness.relay())
     effects = harness.consume()
     drain(harness.relay(trim_seconds=0.001))
-    stream = side_stream(TOPIC, consumer) if consumer else TOPIC
+    stream = replay_stream(TOPIC, consumer) if consumer else TOPIC
     start = harness.length(stream)
     with ReplayThread(harness, consumer, max_stream_length=60) as running:
         eventually(lambda: actions(caplog, "replay_waits"))
@@ -115,10 +115,10 @@ def test_pauses_on_low_memory_and_can_be_stopped(
         assert (actions(caplog, "replay_waits"), running.steps) == ([output], [])
         with ReplayThread(harness, "x") as running:
             eventually(lambda: len(actions(caplog, "replay_waits")) == 2)
-            assert harness.length(side_stream(TOPIC, "x")) == 0
+            assert harness.length(replay_stream(TOPIC, "x")) == 0
             harness.redis.config_set("maxmemory", used * 100)
             running.join(30)
-        assert harness.ids(side_stream(TOPIC, "x")) == ids
+        assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
@@ -129,7 +129,7 @@ def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
     drain(harness.relay())
     until = "2100-01-01 00:00+00:00"
     process = start_process(harness, "--topic", TOPIC, "--until", until, "--group", "x", "--rate", "100")
-    side = side_stream(TOPIC, "x")
+    side = replay_stream(TOPIC, "x")
     eventually(lambda: harness.length(side) >= 100)
     process.send_signal(number)
     _, output = process.communicate(timeout=30)
@@ -182,7 +182,7 @@ def test_resuming_after_a_kill_omits_nothing(harness: RelayHarness) -> None:
         kills += 1
         after = int(rest[0]) if rest else after  # the step in progress may not have been reported
     assert kills >= 2
-    replayed = harness.ids(side_stream(TOPIC, "x"))
+    replayed = harness.ids(replay_stream(TOPIC, "x"))
     assert sorted(set(replayed), key=replayed.index) == ids
 
 
@@ -196,7 +196,7 @@ def test_resumes_after_a_redis_restart(database_url: str, own_valkey: Callable[.
         harness.consume()
         harness.db.execute("TRUNCATE public.effects, public.processed_messages")
         process = start_process(harness, "--group", "ledger", "--rate", "500", OUTBOX_BACKOFF_MAX_SECONDS="0.2")
-        side = side_stream(TOPIC, "ledger")
+        side = replay_stream(TOPIC, "ledger")
         eventually(lambda: harness.length(side) >= 500)
         server.kill()
         time.sleep(1)
@@ -248,7 +248,7 @@ def test_restarts_when_redis_loses_the_stream(
                     due = next(forget, 0)
         assert len(actions(caplog, "replay_lost")) == 3
         assert (counts[-1], counts.count(0)) == (100, 3)
-        assert set(harness.ids(side_stream(TOPIC, consumer) if consumer else TOPIC)) == set(ids + more)
+        assert set(harness.ids(replay_stream(TOPIC, consumer) if consumer else TOPIC)) == set(ids + more)
         assert harness.consume() == Counter(dict.fromkeys(ids + more, 1))
 
 
@@ -259,7 +259,7 @@ def test_detects_loss_of_the_latest_steps(
     """As after a crash with appendfsync everysec, or a failover to a replica that was behind."""
     ids = harness.write(100, payload={"x": "x" * 200})
     drain(harness.relay())
-    key = harness.key(side_stream(TOPIC, consumer) if consumer else TOPIC)
+    key = harness.key(replay_stream(TOPIC, consumer) if consumer else TOPIC)
     settings = harness.settings(batch_bytes=1024)
     old: list[tuple[str, bytes]] = []
     with opened(settings) as (store, connection, transport):
@@ -271,8 +271,8 @@ def test_detects_loss_of_the_latest_steps(
                 for name, value in old:
                     harness.redis.restore(name, 0, value, replace=True)
     assert len(actions(caplog, "replay_lost")) == 1
-    assert set(harness.ids(side_stream(TOPIC, consumer) if consumer else TOPIC)) == set(ids)
-    assert Counter(harness.ids(side_stream(TOPIC, "x")))[ids[-1]] == (1 if consumer else 0)
+    assert set(harness.ids(replay_stream(TOPIC, consumer) if consumer else TOPIC)) == set(ids)
+    assert Counter(harness.ids(replay_stream(TOPIC, "x")))[ids[-1]] == (1 if consumer else 0)
 
 
 @pytest.mark.parametrize("consumer", [None, "x"])
@@ -282,7 +282,7 @@ def test_concurrent_replays_both_complete(
     """One replay appends between the other's marker read and append."""
     ids = harness.write(100, payload={"x": "x" * 200})
     drain(harness.relay())
-    stream = side_stream(TOPIC, consumer) if consumer else TOPIC
+    stream = replay_stream(TOPIC, consumer) if consumer else TOPIC
     harness.redis.delete(harness.key(), f"{harness.key()}:relay")
     settings = harness.settings(batch_bytes=1024)
 

@@ -14,7 +14,7 @@ import pytest
 
 from outbox.operations import opened, status
 from outbox.operations.replay import Selection, replay
-from outbox.transport import StreamState, StreamTransport, side_stream
+from outbox.transport import StreamState, StreamTransport, replay_stream
 from tests.support.outbox_status import GROUP, command, publish_and_persist
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -112,7 +112,7 @@ def test_status_counts_dead_letters_and_retries(harness: RelayHarness) -> None:
 
 
 def test_status_includes_replay_streams(harness: RelayHarness) -> None:
-    transport, side = harness.transport(), side_stream(TOPIC, GROUP)
+    transport, side = harness.transport(), replay_stream(TOPIC, GROUP)
     transport.open(GROUP, [TOPIC])
     harness.write(25)
     publish_and_persist(harness)

@@ -12,7 +12,7 @@ import pytest
 
 from consumer.ledger import Ledger
 from outbox.postgres import connections
-from outbox.relay.retention import drop_old
+from outbox.relay.retention import purge_expired
 from outbox.retry import Stop
 from outbox.store import Store
 from tests.support.relay_harness import RelayHarness
@@ -97,7 +97,7 @@ def _clean(harness: RelayHarness, stop: Stop) -> None:
         while not stop.is_set():
             store.partitions.create(connection, 1000, 3)
             if newest := store.batches.newest(connection):
-                drop_old(store, connection, newest.rest, newest.seq, 0)
+                purge_expired(store, connection, newest.rest, newest.seq, 0)
             ledger.partitions.create(connection, 7, 4)
             ledger.retention.register(connection, 86_400, {"b": (int(time.time()), 0), "a": (None, 0)})
             before = ledger.retention.needed_since(connection, 0)

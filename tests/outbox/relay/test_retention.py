@@ -13,7 +13,7 @@ import pytest
 
 from outbox import record
 from outbox.postgres import connections
-from outbox.relay.retention import Dropped, drop_old
+from outbox.relay.retention import Dropped, purge_expired
 from outbox.store import BEGINNING, Batch, Store, Window
 from outbox.transport import ListTransport
 from tests.support.catalog import existing_partitions
@@ -182,7 +182,7 @@ def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_u
         relay(harness, partition_rows=1_000_000)
         age(harness)
         snap = harness.one("SELECT pg_current_snapshot()::text")
-        dropped = [drop_old(Store(), harness.db, Window(snap, snap, 0, False), 1, OLD) for _ in range(4)]
+        dropped = [purge_expired(Store(), harness.db, Window(snap, snap, 0, False), 1, OLD) for _ in range(4)]
         assert [some.rows for some in dropped] == [5000, 5000, 2000, 0]
         assert dropped[-1] == Dropped([], 0, 0)
 
@@ -200,7 +200,7 @@ def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_
 
         snap, before = harness.one("SELECT pg_current_snapshot()::text"), scans()
         for _ in range(3):
-            assert drop_old(Store(), harness.db, Window(snap, snap, 0, False), 1, 0).rows == 5000
+            assert purge_expired(Store(), harness.db, Window(snap, snap, 0, False), 1, 0).rows == 5000
         assert scans() == before
 
 
@@ -223,7 +223,9 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
         try:
             with connections.connect(harness.database_url, "test", autocommit=True) as connection:
                 while len(names) < 3 and not stop.is_set():
-                    names.extend(drop_old(Store(), connection, Window(snap, snap, 0, False), 10**9, OLD).partitions)
+                    names.extend(
+                        purge_expired(Store(), connection, Window(snap, snap, 0, False), 10**9, OLD).partitions
+                    )
         except BaseException as error:
             failures.append(error)
 
@@ -271,7 +273,7 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
             try:
                 with connections.connect(database_url, "test", autocommit=True) as connection:
                     while not stop.is_set():
-                        dropped.append(drop_old(Store(), connection, settled, 1, OLD))
+                        dropped.append(purge_expired(Store(), connection, settled, 1, OLD))
             except BaseException as error:
                 failures.append(error)
 

@@ -64,7 +64,9 @@ class ConsumerMachine(FaultMachine):
         for module in (scheduler, fetcher, groups, limits, maintenance, progress, reclaim, retries, subscription):
             self._stack.enter_context(mock.patch.object(module, "time", self.clock))
         # With the default intervals, maintenance would run at almost every step.
-        self._stack.enter_context(mock.patch.multiple(maintenance, _PARTITION_SECONDS=3600.0, _NAMES_SECONDS=3600.0))
+        self._stack.enter_context(
+            mock.patch.multiple(maintenance, _PARTITION_SECONDS=3600.0, _STREAM_CLEANUP_SECONDS=3600.0)
+        )
         self._stack.enter_context(mock.patch.object(runner, "_FLUSH_SECONDS", math.inf))
         self.sandbox.begin()
         self.db = self.sandbox.connect()

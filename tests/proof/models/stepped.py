@@ -10,7 +10,7 @@ from typing import Any, Literal
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.loop import _worth_retrying
+from consumer.worker.loop import _is_retryable
 from outbox.errors import TransportUnavailable
 from outbox.relay import Relay
 from outbox.relay.loop import is_retryable
@@ -207,7 +207,7 @@ class SteppedWorker(Stepped):
         return self._worker.run_once()
 
     def _failed(self, error: BaseException) -> None:
-        if not _worth_retrying(error):
+        if not _is_retryable(error):
             raise error
         self._worker._failed(error)
 
