@@ -4,7 +4,7 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 # Each worker has its own servers. Tests often wait, so more workers than cores is faster.
 # For a single process, as --pdb needs: make test WORKERS=
-WORKERS ?= --numprocesses=3 --dist=loadgroup
+WORKERS ?= --numprocesses=4 --dist=loadgroup
 READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 
 .DEFAULT_GOAL := help
@@ -91,7 +91,7 @@ fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
 crash-points: $(READY)  ## crash each process at every server round trip (minutes); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
-sabotage: $(READY)  ## break the code on purpose and check that soak, crash points and models fail (15 minutes)
+sabotage: $(READY)  ## break the code on purpose and check that soak, crash points and models fail
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
 
 matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (20 minutes)

@@ -55,7 +55,7 @@ class Reporter:
         """Log the number of failures that were not logged individually."""
         for (event_type, _), number, last in self._failures.take_summaries(immediately):
             _log.error(
-                "handler failed, and %d more of the same within a minute: %s, the last %s", number, event_type, last,
+                "handler failed %d more times within a minute: %s, most recently %s", number, event_type, last,
                 extra={"action": "handler_failed", "more": number},
             )  # fmt: skip
         self._dead_letters.take_summaries()

@@ -203,7 +203,8 @@ def metrics(exporter: str) -> Iterator[str]:
 def api() -> Iterator[str]:
     """Render the top-level exports as a table, followed by mkdocstrings directives for the site."""
     for package in (outbox, consumer):
-        yield f"\n## {package.__name__}\n\n{_markdown(inspect.getdoc(package))}\n\n| name | description |\n|---|---|"
+        summary = package.__doc__.splitlines()[0]
+        yield f"\n## {package.__name__}\n\n{_markdown(summary)}\n\n| name | description |\n|---|---|"
         for name in package.__all__:
             first = re.split(r"(?<=\.)\s", _markdown(inspect.getdoc(getattr(package, name))), maxsplit=1)[0]
             yield f"| `{name}` | {first} |"

@@ -86,7 +86,7 @@ class Shop(RelayHarness):
         """Return whether no event is waiting or pending."""
         return not self.waiting() and not self.redis.xpending(self.key(), NAME)["pending"]
 
-    def died(self, number: int = 1) -> Callable[[], bool]:
+    def wait_for_dead_letters(self, number: int = 1) -> Callable[[], bool]:
         return lambda: self.dead() == number and self.is_idle()
 
     def done(self, number: int) -> Callable[[], bool]:
@@ -123,7 +123,7 @@ def test_o_65_o_70_requeued_events_get_all_attempts_and_take_effect_once(
 ) -> None:
     shop: Shop = request.getfixturevalue(which)
     ids = shop.write(3)
-    shop.work(shop.record_crash(3))
+    shop.work(shop.wait_for_dead_letters(3))
     before = {letter["event_id"]: letter for letter in shop.letters()}
     assert {letter["event_id"]: (letter["reason"], letter["attempts"]) for letter in before.values()} == dict.fromkeys(
         ids, ("attempts", 2)
@@ -131,7 +131,7 @@ def test_o_65_o_70_requeued_events_get_all_attempts_and_take_effect_once(
     assert [str(event.id) for event in shop.seen].count(ids[0]) == 2
     shop.seen.clear()
     assert shop.requeue("--id", ids[0]) == 1, "still broken"
-    shop.work(shop.record_crash(3))
+    shop.work(shop.wait_for_dead_letters(3))
     assert [str(event.id) for event in shop.seen] == [ids[0]] * 2, "all attempts again"
     again = {letter["event_id"]: letter for letter in shop.letters()}
     assert again.keys() == before.keys()
@@ -256,7 +256,7 @@ def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
     shop.work(lambda: shop.waiting() == len(ids), slow)
     assert stored("message_failures") == wanted
     shop.db.execute("UPDATE public.message_failures SET next_attempt_at = now()")
-    shop.work(shop.record_crash(len(ids)))
+    shop.work(shop.wait_for_dead_letters(len(ids)))
     assert stored("dead_letters") == wanted
     exported = {}
     for line in shop.dead_command("export").splitlines():
@@ -308,12 +308,12 @@ def test_o_66_o_67_externally_written_entries_are_preserved_at_each_stage(shop: 
 
     expected = Counter([*bad, *good, b"1", shop.event().data])
     for _ in range(2):
-        shop.work(shop.record_crash(12))
+        shop.work(shop.wait_for_dead_letters(12))
         assert Counter(letter["reason"] for letter in shop.letters()) == {"undecodable": 6, "attempts": 6}
         assert stored() == expected
         assert shop.requeue("--all") == 12
     shop.broken, shop.seen = False, []
-    shop.work(lambda: shop.record_crash(6)() and shop.done(6)())
+    shop.work(lambda: shop.wait_for_dead_letters(6)() and shop.done(6)())
     assert Counter(event.data for event in shop.seen) == Counter([*good, shop.event().data])
     assert stored() == Counter([*bad, b"1"])
     assert set(shop.effects().values()) == {1}
@@ -345,7 +345,7 @@ def test_o_93_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tm
     ):
         assert shop.dead_command(*arguments)
     assert shop.requeue("--reason", "undecodable") == 2
-    shop.work(shop.record_crash(2))
+    shop.work(shop.wait_for_dead_letters(2))
     assert [(letter["reason"], letter["event_id"]) for letter in shop.letters()] == [("undecodable", None)] * 2
     assert not marker.exists()
     pickle.loads(trap)  # noqa: S301 - proves that loading would be detected
@@ -378,7 +378,7 @@ def test_past_gap_skips_a_discarded_version(shop: Shop) -> None:
     )
     assert "2 later events" in result.stderr
     shop.db.execute("UPDATE public.message_failures SET give_up_at = now(), next_attempt_at = now()")
-    shop.work(shop.record_crash(2), strict)
+    shop.work(shop.wait_for_dead_letters(2), strict)
     assert {letter["reason"] for letter in shop.letters()} == {"gap"}
     assert shop.requeue("--all") == 2, "the gap remains"
     shop.work(
@@ -388,7 +388,7 @@ def test_past_gap_skips_a_discarded_version(shop: Shop) -> None:
         strict,
     )
     shop.db.execute("UPDATE public.message_failures SET give_up_at = now(), next_attempt_at = now()")
-    shop.work(shop.record_crash(2), strict)
+    shop.work(shop.wait_for_dead_letters(2), strict)
     assert shop.requeue("--reason", "gap", "--past-gap") == 2
     shop.work(shop.done(3), strict)
     applied = [row[0] for row in shop.db.execute("SELECT version FROM public.effects")]
@@ -474,7 +474,7 @@ def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop:
 
 def test_an_event_discarded_with_forget_is_applied_on_replay(shop: Shop) -> None:
     ids = shop.write(2)
-    shop.work(shop.record_crash(2))
+    shop.work(shop.wait_for_dead_letters(2))
     numbers = {letter["event_id"]: str(letter["number"]) for letter in shop.letters()}
     shop.broken = False
     shop.dead_command("discard", "--id", numbers[ids[0]], "--yes")

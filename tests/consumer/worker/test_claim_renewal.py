@@ -62,20 +62,20 @@ def threads() -> list[threading.Thread]:
 
 
 def test_renewal_thread_runs_only_while_deliveries_are_held(holder: ClaimHolder) -> None:
-    assert threads() == []
+    others = set(threads())  # those of earlier tests exit only at their next renewal
     for _ in range(3):
         holder.claims.keep()
         holder.claims.keep()
         assert holder.renewed()
-        (thread,) = threads()
+        (thread,) = set(threads()) - others
         assert thread.daemon
         held, holder.held = holder.held, []
-        eventually(lambda: threads() == [])
+        eventually(lambda: set(threads()) <= others)
         assert holder.claims._thread is None, "`keep` must start a new thread even while the old one exits"
         holder.held = held
     holder.claims.keep()
     holder.claims.close()
-    eventually(lambda: threads() == [])
+    eventually(lambda: set(threads()) <= others)
 
 
 def test_renewal_resumes_after_an_outage(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
