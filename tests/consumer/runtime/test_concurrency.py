@@ -149,6 +149,8 @@ def test_poison_message_in_a_batch_is_identified(site: ConsumerHarness) -> None:
 def test_external_kill_does_not_affect_other_processes(site: ConsumerHarness) -> None:
     """Events interrupted by SIGKILL run again and are not dead-lettered."""
     parent = start_consumer(site, "--processes", "2")
+    # Until both workers have started, one of two children may be the short-lived preflight process.
+    eventually(lambda: "action=consumer_started" in site.output())
     good: list[str] = []
     for number in range(4):
         pids = eventually(lambda: found if len(found := children(parent)) == 2 else [])

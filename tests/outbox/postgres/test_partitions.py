@@ -368,10 +368,10 @@ def test_writers_do_not_wait_for_a_process_that_freezes(
     original = getattr(Partitions, at)
     with psycopg.connect(harness.database_url, autocommit=True) as connection:
         if at == "present":
-            partitions.make(connection, 0, 1000, 1000, 0)
+            partitions.create(connection, 0, 1000, 1000, 0)
         monkeypatch.setattr(Partitions, at, freeze)
         with pytest.raises(psycopg.OperationalError):
-            partitions.make(connection, 0, 1000, 1000, 0) if at == "_owner" else partitions.drop_oldest(
+            partitions.create(connection, 0, 1000, 1000, 0) if at == "_owner" else partitions.drop_oldest(
                 connection, bool
             )
     assert frozen
