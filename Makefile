@@ -31,7 +31,7 @@ failures: $(READY)  ## compare a naive implementation with this one in classic f
 test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (8 minutes)
+test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (7 minutes)
 	@$(BIN)/python -m pytest -m long $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers

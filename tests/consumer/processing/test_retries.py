@@ -373,9 +373,9 @@ def test_large_events_are_leased_in_small_batches(database: Database, engine: sq
 
 
 def test_released_retry_is_unchanged(database: Database, engine: sqlalchemy.Engine) -> None:
-    processor = Processor(fails(FailingHandler(ValueError())), engine)
+    processor = Processor(fails(FailingHandler(ValueError()), Retry(first_seconds=3600, longest_seconds=3600)), engine)
     processor.process(deliveries(entry("bad")))
-    assert processor.due(60, 10) == ([], pytest.approx(0, abs=0.1))
+    assert processor.due(60, 10) == ([], pytest.approx(3600, rel=0.3))  # the delay has jitter
     database.let_go()
     leased, _ = processor.due(60, 10)
     assert failing(database) == ("failed", 1, 1, 1)

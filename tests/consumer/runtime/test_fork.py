@@ -242,6 +242,7 @@ def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
     eventually(lambda: sum(client["cmd"].startswith("xreadgroup") for client in site.redis.client_list()) >= 6)
     assert not any(os.readlink(found).startswith("socket:") for found in Path(f"/proc/{parent.pid}/fd").iterdir())
     assert len(list(Path(f"/proc/{parent.pid}/task").iterdir())) == 1, "the parent has no thread"
+    eventually(lambda: len(children(parent)) == 3)  # the preflight process has exited
     sockets = [
         {os.readlink(found) for found in Path(f"/proc/{pid}/fd").iterdir() if os.readlink(found).startswith("socket:")}
         for pid in children(parent)
