@@ -131,7 +131,7 @@ def test_child_forked_by_a_handler_exits_without_consuming(
 
 SETTINGS = [
     "SET ROLE {role}", "SET SESSION AUTHORIZATION {role}", "SET default_transaction_read_only = on",
-    "SET statement_timeout = '1ms'", "SET lock_timeout = '1ms'", "SET default_transaction_isolation = 'serializable'",
+    "SET lock_timeout = '1ms'", "SET default_transaction_isolation = 'serializable'",
     "SET search_path = nowhere", "SET client_encoding = 'LATIN1'", "SET session_replication_role = replica",
     "LISTEN something", "SELECT pg_advisory_lock(1)", "CREATE TEMP TABLE processed_messages (x int)",
     "SET row_security = off", "SET constraint_exclusion = on",
@@ -158,7 +158,7 @@ def test_leaked_session_state_does_not_stall_the_worker(
                 outcomes = processor.process(waiting)
             except DatabaseUnavailable:
                 continue
-            waiting = [d for d, outcome in zip(waiting, outcomes, strict=True) if outcome is RETRY]
+            waiting = [d for d, outcome in zip(waiting, outcomes, strict=True) if outcome is HELD]
         assert waiting == []
         assert database.effects == 2
     finally:
@@ -197,3 +197,21 @@ def test_maintenance_ignores_session_settings_of_handlers(
         assert worker.run_once() == {APPLIED: 1}
     worker.close()
     database.connection.execute(f"DROP ROLE {role}")
+
+
+def test_event_is_applied_after_a_leaked_timeout_cancels_its_ledger_insert(
+    database: Database, engine: sqlalchemy.Engine
+) -> None:
+    processor = Processor(bad(lambda event, session: session.execute(text("SET statement_timeout = '500ms'"))), engine)
+    assert processor.process(deliveries(entry("bad"))) == [APPLIED]
+    database.connection.execute(
+        """
+        CREATE FUNCTION exceed_timeout() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); END';
+        CREATE TRIGGER exceed_timeout BEFORE INSERT ON processed_messages FOR EACH ROW
+        WHEN (current_setting('statement_timeout') = '500ms') EXECUTE FUNCTION exceed_timeout()
+        """
+    )
+    batch = deliveries(entry())
+    assert processor.process(batch) == [HELD]
+    assert processor.process(batch) == [APPLIED]
+    assert database.effects == 1
