@@ -126,6 +126,8 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("false"),
             doc="whether `fields` is truncated, which prevents requeuing",
         ),
+        Column("causes", ARRAY(Text), doc="the exceptions that led to `error`, outermost first"),
+        Column("traceback", Text, doc="the traceback of `error` and its causes"),
         Index(
             "dead_letters_delivery", "consumer", "stream", "stream_id", unique=True, postgresql_where="event_id IS NULL"
         ),
@@ -191,6 +193,8 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("clock_timestamp()"),
             doc="time of the last failure",
         ),
+        Column("causes", ARRAY(Text), doc="the exceptions that led to `error`, outermost first"),
+        Column("traceback", Text, doc="the traceback of `error` and its causes"),
         UniqueConstraint("consumer", "event_id", name="message_failures_event"),
         Index("message_failures_due", "consumer", "next_attempt_at", "id"),
         Index("message_failures_gap", "consumer", "topic", "key", "version", postgresql_where="reason = 'gap'"),
