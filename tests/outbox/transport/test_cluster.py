@@ -31,6 +31,8 @@ pytestmark = pytest.mark.long
 
 LANES = 8
 KEYS = 24
+#: The writer pauses at this many unapplied events, so that a slow machine does not accumulate a backlog.
+MAX_BACKLOG = 8 * KEYS
 STREAMS = streams_of(TOPIC, LANES)
 SHORT_INTERVALS = {
     "OUTBOX_LANES": f"{TOPIC}={LANES}",
@@ -52,23 +54,25 @@ def stack() -> Iterator[ExitStack]:
 
 
 class Load:
-    """A thread that continuously records events with many keys. `ids` lists the committed events."""
+    """A thread that records events as fast as they are applied. `ids` lists the committed events."""
 
     def __init__(self, harness: RelayHarness) -> None:
-        self._bench, self._stop, self.ids = harness, threading.Event(), list[str]()
+        self._harness, self._stop, self.ids = harness, threading.Event(), list[str]()
         self._db = harness.connect(autocommit=True)
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._stop.is_set():
+        while not self._stop.wait(0.02):
+            ((applied,),) = self._db.execute("SELECT count(*) FROM public.processed_messages")
+            if len(self.ids) - applied >= MAX_BACKLOG:
+                continue
             for kind in ("credited", "limited"):
                 ids = []
                 with self._db.transaction():
                     for key in range(KEYS):
-                        ids += self._bench.write(1, self._db, key=f"k{key}", type=kind)
+                        ids += self._harness.write(1, self._db, key=f"k{key}", type=kind)
                 self.ids += ids
-            time.sleep(0.01)  # limits the write rate
 
     def end(self) -> list[str]:
         self._stop.set()
