@@ -202,4 +202,52 @@ def metadata(schema: str = "public") -> MetaData:
         Index("message_failures_type", "consumer", "type", postgresql_where="reason = 'no_handler'"),
         info={"doc": "Delivered events waiting for a retry, a handler or an earlier version."},
     )
+    Table(
+        "consumer_checkpoints",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("writer", Uuid, nullable=False, doc="identifies one run of a worker"),
+        Column("seq", BigInteger, nullable=False, doc="advanced before each acknowledgement"),
+        Column("token", Uuid, nullable=False, doc="distinguishes copies that reach the same `seq`"),
+        Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
+        PrimaryKeyConstraint("consumer", "writer"),
+        info={"doc": "Checkpoints that Redis also stores. A database that lacks one was restored or is a copy."},
+    )
+    Table(
+        "consumer_positions",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("stream", Text, nullable=False, doc="the stream"),
+        Column("position", Text, doc="number and label of the batch through which this database is complete"),
+        Column("refused_since", time, doc="when this database was first refused as a copy"),
+        Column("refused_until", time, doc="when it was last refused"),
+        Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
+        PrimaryKeyConstraint("consumer", "stream"),
+        info={"doc": "Each consumer's position in each stream, from which a restored database is backfilled."},
+    )
+    Table(
+        "consumer_gaps",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("stream", Text, nullable=False, doc="the stream"),
+        Column("state", Text, nullable=False, doc="`pending` (being backfilled), `skipped` or `expired`"),
+        Column("cause", Text, nullable=False, doc="`restored`, `unverified` or `late`"),
+        Column("after", Text, doc="the position before the gap; NULL for the beginning"),
+        Column("through", BigInteger, doc="the last batch with skipped events"),
+        Column("remainder", Integer, nullable=False, server_default=text("0"), doc="events of that batch not skipped"),
+        Column("request", Uuid, nullable=False, server_default=text("gen_random_uuid()"), doc="the backfill request"),
+        Column("events", BigInteger, doc="events in the range; NULL until the relay has counted them"),
+        Column(
+            "sample",
+            ARRAY(Uuid),
+            nullable=False,
+            server_default=text("'{}'"),
+            doc="IDs of some skipped events, which show whether they were replayed",
+        ),
+        Column("retained_since", time, doc="for `expired`, the recording time of the oldest event in the outbox"),
+        Column("opened_at", time, nullable=False, server_default=text("now()"), doc="when the gap was detected"),
+        Column("progress_at", time, doc="when the backfill last advanced"),
+        PrimaryKeyConstraint("consumer", "stream", "state"),
+        info={"doc": "Ranges of a stream that this database may lack; see docs/operations/replay.md."},
+    )
     return meta

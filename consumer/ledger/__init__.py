@@ -5,6 +5,7 @@
 * `retries`: scheduled retries and parked events (``message_failures``).
 * `dead_letters`: permanent failures (``dead_letters``).
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
+* `gaps`: events that the consumer group will not deliver (``consumer_gaps``).
 * `session`: settings and identity of the database session.
 * `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
 * `inspection`: read-only queries for the outbox commands.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from consumer.ledger.dead_letters import MAX_EVENT_BYTES, TRUNCATED_BYTES, DeadLetter, DeadLetters
 from consumer.ledger.entries import size
+from consumer.ledger.gaps import Gaps
 from consumer.ledger.operations import Operations, registered_queues
 from consumer.ledger.processed import ClaimResult, ProcessedMessages, claim_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
@@ -62,5 +64,6 @@ class Ledger:
         self.retries = Retries(consumer, schema)
         self.dead_letters = DeadLetters(consumer, schema)
         self.retention = Retention(consumer, schema)
+        self.gaps = Gaps(consumer, schema)
         self.partitions = LedgerPartitions(schema)
         self.cleanup = RowCleanup(consumer, self.partitions)

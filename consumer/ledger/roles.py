@@ -15,6 +15,9 @@ CONSUMING: Final[Privileges] = {
     "message_failures": "SELECT, INSERT, UPDATE, DELETE",
     "dead_letters": "SELECT, INSERT",
     "consumer_retention": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_checkpoints": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_positions": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_gaps": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
@@ -27,6 +30,9 @@ _OPERATING: Final[Privileges] = {
     "message_failures": "INSERT, UPDATE, DELETE",
     "dead_letters": "UPDATE, DELETE",
     "consumer_retention": "DELETE",
+    "consumer_checkpoints": "INSERT, UPDATE, DELETE",
+    "consumer_positions": "INSERT, UPDATE, DELETE",
+    "consumer_gaps": "INSERT, UPDATE, DELETE",
 }
 
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.

@@ -24,7 +24,16 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
-_TABLES = ("processed_messages", "entity_versions", "message_failures", "dead_letters", "consumer_retention")
+_TABLES = (
+    "processed_messages",
+    "entity_versions",
+    "message_failures",
+    "dead_letters",
+    "consumer_retention",
+    "consumer_checkpoints",
+    "consumer_positions",
+    "consumer_gaps",
+)
 
 
 class ConsumerQueries:
