@@ -28,11 +28,14 @@ demo: $(READY)  ## run the wallet demo: crashes, duplicates and late events on r
 failures: $(READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
 	@$(BIN)/python -m examples.failures $(ARGS)
 
+# Without cached bytecode, every worker and subprocess compiles its imports again.
+test test-long: export PYTHONDONTWRITEBYTECODE =
+
 test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
 test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (7 minutes)
-	@$(BIN)/python -m pytest -m long $(WORKERS) $(ARGS)
+	@$(BIN)/python -m pytest -m 'long and not matrix' $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports --no-cache
@@ -96,6 +99,7 @@ sabotage: $(READY)  ## break the code on purpose and check that soak, crash poin
 
 matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (20 minutes)
 	@$(BIN)/python -m tests.proof.matrix $(ARGS)
+	$(if $(ARGS),,@$(BIN)/python -m pytest -m matrix $(WORKERS))
 
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage

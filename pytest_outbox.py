@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
 
 import pytest
 
@@ -179,8 +179,11 @@ def new_database(server_url: str, *, template: str = "template0") -> Iterator[st
     from psycopg import sql
 
     name = f"test_{secrets.token_hex(6)}"
-    statement = "CREATE DATABASE {} TEMPLATE {}"
+    statement: LiteralString = "CREATE DATABASE {} TEMPLATE {}"
     with psycopg.connect(server_url, autocommit=True) as connection:
+        # Copying files takes 40% less CPU time than the default strategy, but its checkpoints are slow with fsync.
+        if connection.info.server_version >= 150_000 and connection.execute("SHOW fsync").fetchone() == ("off",):
+            statement += " STRATEGY FILE_COPY"
         try:
             connection.execute(sql.SQL(statement).format(sql.Identifier(name), sql.Identifier(template)))
         except psycopg.errors.InsufficientPrivilege:

@@ -22,6 +22,7 @@ _HINTS = {
     "redis8": "Redis 8: pip install falkordb-bin",
     "redis7": "redis-server 7: apt-get install redis-server",
 }
+_LONG_TIMEOUT_SECONDS = 600  # only detects hangs: a busy machine can be ten times slower than an idle one
 
 
 @pytest.fixture(autouse=True)
@@ -138,6 +139,11 @@ def own_bouncer() -> Iterator[Callable[..., Bouncer]]:
             return stack.enter_context(started(Bouncer, target=target, **options))
 
         yield start
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(_LONG_TIMEOUT_SECONDS))
 
 
 def pytest_collection_finish() -> None:

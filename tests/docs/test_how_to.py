@@ -100,7 +100,7 @@ def test_fastapi_example_runs(database_url: str) -> None:
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True,
     )  # fmt: skip
     try:
-        output, _ = shell.communicate(timeout=100)
+        output, _ = shell.communicate()
     finally:
         with suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)

@@ -102,7 +102,6 @@ class Terminal:
 
 
 @pytest.mark.long  # installs into a new virtual environment
-@pytest.mark.timeout(300)
 def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
     environment = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
     environment |= {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_"))}

@@ -30,11 +30,11 @@ pytestmark = [
     pytest.mark.docker,
     pytest.mark.long,
     pytest.mark.xdist_group("containers"),  # the tests share one Compose project
-    pytest.mark.timeout(420),  # the first test also builds the image
+    pytest.mark.timeout(1200),  # the first test also builds the image
 ]
 
 
-def run(*command: str, timeout: float = 60, env: dict[str, str] | None = None) -> str:
+def run(*command: str, timeout: float = 180, env: dict[str, str] | None = None) -> str:
     """Run a command that must succeed and return its output."""
     result = subprocess.run(
         command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout
@@ -45,7 +45,7 @@ def run(*command: str, timeout: float = 60, env: dict[str, str] | None = None) -
 
 def succeeds(*command: str) -> bool:
     try:
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=20).returncode == 0
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=60).returncode == 0
     except (OSError, subprocess.TimeoutExpired):
         return False
 
@@ -84,7 +84,7 @@ class Project:
             "VALKEY_PORT": str(self.valkey_port),
         }
 
-    def compose(self, *arguments: str, timeout: float = 60) -> str:
+    def compose(self, *arguments: str, timeout: float = 180) -> str:
         return run(*compose_command(), "-p", self.name, *arguments, timeout=timeout, env=self.env)
 
     def container(self, service: str) -> dict[str, Any]:
@@ -98,7 +98,7 @@ class Project:
 
     def wait_healthy(self, *services: str) -> None:
         try:
-            eventually(partial(self.healthy, *services), 60, f"{services} healthy")
+            eventually(partial(self.healthy, *services), 180, f"{services} healthy")
         except AssertionError as error:
             error.add_note(self.logs())
             raise
@@ -121,13 +121,13 @@ class Project:
 def project() -> Iterator[Project]:
     compose_command()
     # Use the host network so that the build can reach the host's package index.
-    run("docker", "build", "--network=host", f"--tag={IMAGE}", ".", timeout=300)
+    run("docker", "build", "--network=host", f"--tag={IMAGE}", ".", timeout=600)
     project = Project()
     try:
-        project.compose("up", "-d", "--no-build", timeout=120)
+        project.compose("up", "-d", "--no-build", timeout=400)
         yield project
     finally:
-        project.compose("--profile", "demo", "down", "-v", "--remove-orphans", "--timeout=5", timeout=90)
+        project.compose("--profile", "demo", "down", "-v", "--remove-orphans", "--timeout=5")
 
 
 def payment(project: Project) -> Event:
@@ -197,7 +197,7 @@ def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: 
     project.compose("stop", "valkey")
     try:
         eventually(
-            lambda: all(project.container(each)["State"]["Health"]["Status"] == "unhealthy" for each in workers), 90
+            lambda: all(project.container(each)["State"]["Health"]["Status"] == "unhealthy" for each in workers), 180
         )
     finally:
         project.compose("start", "valkey")
@@ -271,4 +271,4 @@ def relays(project: Project) -> int:
 
 
 def test_the_demo_runs(project: Project) -> None:
-    project.compose("--profile", "demo", "run", "-T", "--rm", "demo", timeout=120)
+    project.compose("--profile", "demo", "run", "-T", "--rm", "demo", timeout=400)

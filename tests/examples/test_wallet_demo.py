@@ -42,6 +42,7 @@ def _fork_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sandbox, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forkserver.Child}))
 
 
+@pytest.mark.long
 def test_demo_produces_expected_values(capfd: pytest.CaptureFixture[str]) -> None:
     status = demo.main([])
     output, errors = capfd.readouterr()

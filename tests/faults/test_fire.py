@@ -19,7 +19,7 @@ from tests.faults.fire.work import QUEUE
 from tests.support.cluster import Cluster
 from tests.support.waiting import fault_seconds
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("soak"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("soak")]
 SECONDS = fault_seconds(2, 60)
 #: The acceptance configuration (TEST_CASE_TIMES=1) runs more processes, and every server in both topologies.
 FULL = SECONDS == 60
@@ -52,7 +52,7 @@ def assert_every_role_was_killed(tally: Counter[str]) -> None:
     assert min(tally[f"{role}s killed"] for role in ("producer", "worker", "scheduler", "relay")) > 0
 
 
-@pytest.mark.parametrize("server", SERVERS if FULL else ["valkey9", "redis7"])
+@pytest.mark.parametrize("server", SERVERS if FULL else ["valkey9", pytest.param("redis7", marks=pytest.mark.matrix)])
 def test_o_17_o_32_jobs_are_applied_once_and_never_early_despite_kills(
     database_url: str, own_valkey: Callable[..., ValkeyServer], server: str, tmp_path: Path
 ) -> None:

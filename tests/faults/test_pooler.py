@@ -95,10 +95,10 @@ class Writers:
             thread.join()
 
     def _run(self, number: int) -> None:
-        while not self._stopping.is_set():
+        while not self._stopping.wait(0.01):
             try:
                 with psycopg.connect(self._harness.database_url, prepare_threshold=None) as connection:
-                    while not self._stopping.is_set():
+                    while not self._stopping.wait(0.01):
                         self._write_event(connection, f"k{number % 2}")
             except psycopg.OperationalError as error:
                 self.errors[type(error).__name__] += 1

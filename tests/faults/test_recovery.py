@@ -21,7 +21,7 @@ from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.xdist_group("recovery")]  # one set of servers
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("recovery")]  # one set of servers
 
 _COMMANDS = {"relay": RELAY, "consumer": CONSUMER}
 

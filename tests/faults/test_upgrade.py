@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 #: The schema revisions of each release, by commit.
 RELEASES = {"ce8e426": ("outbox_0005", "consumer_0005"), "86081b1": ("outbox_0006", "consumer_0005")}
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

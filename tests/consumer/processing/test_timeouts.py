@@ -186,6 +186,8 @@ def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
 
 
 @pytest.mark.usefixtures("frequent_thread_switches")
+# An interrupt can arrive in a weak reference callback. Python discards it there, and the watchdog raises it again.
+@pytest.mark.filterwarnings("ignore:(?s).*_Interrupt:pytest.PytestUnraisableExceptionWarning")
 def test_interrupted_logging_does_not_block_other_threads(watchdog: HandlerWatchdog) -> None:
     log = logging.getLogger("tests.time_limits")
 

@@ -19,7 +19,7 @@ from consumer.runtime.shutdown import EXIT_CODE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
-from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import schema
 from outbox.transport import StreamTransport
 from tests.support.consumer_harness import (
@@ -35,6 +35,7 @@ from tests.support.consumer_harness import (
 )
 from tests.support.consumer_harness import site as site
 from tests.support.proxy import Proxy, port_of, through
+from tests.support.versions import each_server
 from tests.support.waiting import eventually, fault_seconds
 
 # --- lost COMMIT replies ---
@@ -336,7 +337,7 @@ def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarnes
 # --- Redis data loss ---
 
 
-@pytest.mark.parametrize("name", sorted(redis_servers()))
+@pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
 def test_o_23_consumer_recovers_from_deleted_streams_and_groups(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:

@@ -126,7 +126,6 @@ def closed_port() -> Iterator[int]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)  # forty processes
 def test_o_95_no_command_ever_shows_a_password(
     protected_urls: dict[str, str], closed_port: int, tmp_path: Path
 ) -> None:

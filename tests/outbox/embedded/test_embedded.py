@@ -34,7 +34,7 @@ from outbox.embedded import (
 from pytest_outbox import missing
 from tests.support.waiting import eventually
 
-KINDS = ["postgres", "valkey9", "redis8", "redis7"]
+KINDS = ["valkey9", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("postgres", "redis8", "redis7"))]
 IS_ROOT = os.geteuid() == 0
 
 OwnServer = Callable[..., EmbeddedServer]
@@ -414,6 +414,7 @@ def test_a_wheel_without_exec_bits_runs_from_a_copy(copied_wheels: Path) -> None
 
 @pytest.mark.skipif(not IS_ROOT, reason="every other test runs as an ordinary user already")
 @pytest.mark.parametrize("kind", ["PostgresServer", "ValkeyServer"])
+@pytest.mark.long
 def test_an_ordinary_user_needs_nothing_else(copied_wheels: Path, kind: str) -> None:
     nobody = pwd.getpwnam("nobody")
     account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}

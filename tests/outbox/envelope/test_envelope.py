@@ -220,6 +220,7 @@ def test_kinds_of_payload(payload: Any, value: Any) -> None:
         (Struct(Decimal(1), AT, [object()]), "payload"),  # type: ignore[list-item]  # under test
     ],
 )
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # the model is invalid on purpose
 def test_inside_a_typed_payload_the_path_is_named_too(payload: Any, field: str) -> None:
     with pytest.raises(InvalidEvent) as refused:
         event(payload=payload)

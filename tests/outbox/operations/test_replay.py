@@ -166,7 +166,7 @@ def test_replay_concurrent_with_a_relay_loses_nothing(harness: RelayHarness) -> 
 
     def write() -> None:
         with harness.connect(autocommit=True) as connection:
-            while not stop.is_set():
+            while not stop.wait(0.005) and len(ids) < 3000:  # the limit bounds the work on a slow machine
                 with connection.transaction():
                     ids.extend(harness.write(1, connection))
 

@@ -34,7 +34,6 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 
 
 @pytest.mark.long
-@pytest.mark.timeout(500)
 def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
     """Run for ten seconds instead of five minutes, at 50 events per second.
 

@@ -32,6 +32,8 @@ SETTINGS = PRIMARY | {"wal_level": "logical", "wal_retrieve_retry_interval": "50
 #: Difference between the two transaction counters; more than a restore consumes.
 GAP = 1000
 
+pytestmark = pytest.mark.xdist_group("moves")  # start the two servers only once
+
 
 @pytest.fixture(scope="module")
 def binaries(request: pytest.FixtureRequest) -> Path:

@@ -24,12 +24,13 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, doctor, record
 from outbox.cli import app
-from outbox.embedded import ValkeyServer, redis_servers
+from outbox.embedded import ValkeyServer
 from outbox.metrics import Metrics
 from outbox.transport.redis import acl
 from pytest_outbox import missing
 from tests.support.relay_harness import TOPIC, RelayHarness, clerk, drain, ledger
 from tests.support.snippets import shown
+from tests.support.versions import each_server
 
 QUEUE = f"queue/{TOPIC}"
 PERMISSION_FINDINGS = {"redis-rights", "redis-protocol", "redis-info"}
@@ -43,7 +44,7 @@ def generated_commands(*arguments: str, **environment: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("topics", [[], [TOPIC, QUEUE]], ids=["all", "named"])
-@pytest.mark.parametrize("name", sorted(redis_servers()))
+@pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
 def test_generated_users_are_denied_no_required_command(
     name: str, topics: list[str], database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

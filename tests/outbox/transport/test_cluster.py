@@ -22,6 +22,7 @@ from outbox import Job, doctor
 from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Delivery, ListTransport, StreamTransport, streams_of
+from pytest_outbox import missing
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.transports import marker, part
@@ -135,14 +136,11 @@ class Deployment:
 def deployment(request: pytest.FixtureRequest, database_url: str, stack: ExitStack, tmp_path: Path) -> Deployment:
     """Use the bundled Valkey, or the server in `redis_servers` that the test names."""
     name = getattr(request, "param", "valkey9")
-    return Deployment(
-        stack, database_url, stack.enter_context(Cluster(program=redis_servers()[name])), tmp_path / "log"
-    )
+    program = redis_servers().get(name) or missing(f"no {name}")
+    return Deployment(stack, database_url, stack.enter_context(Cluster(program=program)), tmp_path / "log")
 
 
-@pytest.mark.parametrize(
-    "deployment", [name for name in ("redis8", "valkey9") if name in redis_servers()], indirect=True
-)
+@pytest.mark.parametrize("deployment", ["valkey9", pytest.param("redis8", marks=pytest.mark.matrix)], indirect=True)
 def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
     """Every lane's slot migrates, and one migration pauses halfway."""
     cluster = deployment.cluster
@@ -159,9 +157,9 @@ def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
 @pytest.mark.parametrize(
     ("deployment", "behind"),
     [
-        pytest.param(name, behind, id=f"{name}, its replica is {'behind' if behind else 'up to date'}")
-        for name, behind in (("valkey9", False), ("valkey9", True), ("redis8", True))
-        if name in redis_servers()
+        pytest.param("valkey9", False, id="valkey9-replica-current"),
+        pytest.param("valkey9", True, id="valkey9-replica-behind"),
+        pytest.param("redis8", True, id="redis8-replica-behind", marks=pytest.mark.matrix),
     ],
     indirect=["deployment"],
 )

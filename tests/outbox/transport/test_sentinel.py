@@ -35,7 +35,15 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.mark.parametrize(
-    ("name", "how"), [*((name, "killed") for name in sorted(redis_servers())), ("valkey9", "hangs")]
+    ("name", "how"),
+    [
+        ("valkey9", "killed"),
+        ("valkey9", "hangs"),
+        *(
+            pytest.param(name, "killed", marks=pytest.mark.matrix)
+            for name in sorted(redis_servers().keys() - {"valkey9"})
+        ),
+    ],
 )
 def test_delivery_continues_after_failover(database_url: str, stack: ExitStack, name: str, how: str) -> None:
     deployment = stack.enter_context(Watched(redis_servers()[name]))

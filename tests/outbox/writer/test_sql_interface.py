@@ -58,6 +58,7 @@ def test_o_89_schema_translate_map_applies_to_events(empty_database_url: str) ->
         assert connection.execute(query).fetchone() == (0, 1)
 
 
+@pytest.mark.filterwarnings("ignore:Did not recognize type", "ignore:Can't validate argument")  # SQLAlchemy reflection
 def test_alembic_autogenerate_ignores_managed_tables(database_url: str) -> None:
     from alembic.autogenerate import compare_metadata
     from alembic.migration import MigrationContext
