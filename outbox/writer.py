@@ -15,16 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 from psycopg.types.json import Jsonb
-from sqlalchemy import Insert, insert
 from sqlalchemy.exc import SQLAlchemyError
 
 from outbox import store
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.postgres.drivers import SESSIONS, Caller, connection_of, explained, refuse_autocommit, run_sync
-from outbox.postgres.schema import COLUMNS
 from outbox.settings import check_schema
-from outbox.tables import outbox_table
 from outbox.telemetry import tracing as otel
 
 if TYPE_CHECKING:
@@ -78,7 +75,7 @@ class Writer:
                 connection.exec_driver_sql(store.insert(self.schema, len(rows)), tuple(_parameters(rows)))
                 return
             try:
-                connection.execute(self._insert(rows))
+                connection.execute(store.insert_expression(self.schema, rows))
             except SQLAlchemyError as error:  # the dialect is checked late because a rehearsal accepts any database
                 if connection.dialect.name == "postgresql":
                     raise
@@ -124,10 +121,6 @@ class Writer:
             )
             for e in events
         ]
-
-    def _insert(self, rows: list[tuple[Any, ...]]) -> Insert:
-        values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
-        return insert(outbox_table(self.schema)).inline().values(values)
 
 
 def _default_time(event_id: uuid.UUID) -> datetime | None:

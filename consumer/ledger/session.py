@@ -1,14 +1,45 @@
-"""SQL that reads or changes the state of a database session.
+"""SQL that reads or changes the state of a database session or its transaction.
 
 Invariant: no change outlives the transaction, because a pooler may give the session to another client.
 """
 
 from __future__ import annotations
 
-from consumer.ledger.statements import (
-    Connection,
-    execute,
-)
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from consumer.ledger.statements import Connection, execute
+
+#: The settings that handlers inherit from the application's engine.
+_INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
+
+
+@contextmanager
+def read_committed(connection: Connection) -> Iterator[None]:
+    """Run a READ COMMITTED transaction, whatever the default: a statement sees the commits it waited for."""
+    with connection.transaction():
+        execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        yield
+
+
+@contextmanager
+def read_only_snapshot(connection: Connection) -> Iterator[None]:
+    """Run a read-only transaction whose statements all see one snapshot."""
+    with connection.transaction():
+        execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        yield
+
+
+def inherited_settings(cursor: Any) -> dict[str, str]:
+    """Return the settings that handlers inherit, by name, and close the cursor.
+
+    Args:
+        cursor: A DB-API cursor that returns tuples. The application's engine may use any driver.
+    """
+    with closing(cursor):
+        cursor.execute("SELECT " + ", ".join(f"current_setting('{name}')" for name in _INHERITED))
+        return dict(zip(_INHERITED, cursor.fetchone(), strict=True))
 
 
 def transaction_tag(connection: Connection) -> bytes | None:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 import psycopg
 
 from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.session import read_committed, read_only_snapshot
 from outbox.retry import Stop
 
 #: Dead letters per transaction.
@@ -103,8 +104,7 @@ def choose(connection: Connection, operations: Operations, selection: Selection,
         connection: In autocommit mode.
         by_version: Sort each key by version, so that its first event can skip a gap.
     """
-    with connection.transaction():
-        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+    with read_only_snapshot(connection):
         kinds, held_back = (
             operations.kinds(connection, selection, _KINDS),
             operations.count_blocked(connection, selection),
@@ -215,8 +215,7 @@ def _pages(
     """Run `step` in one transaction per page. After a lock conflict, retry the page row by row."""
 
     def transact(numbers: Sequence[int], first: Sequence[int]) -> _Results:
-        with connection.transaction():
-            connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        with read_committed(connection):
             operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
             return step(numbers, first)
 

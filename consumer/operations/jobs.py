@@ -22,6 +22,7 @@ from typing import Literal, Protocol
 import psycopg
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
+from consumer.ledger.session import read_committed, read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
@@ -75,8 +76,7 @@ def cancel(
         psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
     try:
-        with connection.transaction():
-            connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        with read_committed(connection):
             operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
             before, done = operations.actions.cancel(connection, job_id)
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
@@ -210,8 +210,7 @@ class JobAdmin:
         dead: list[tuple[str, FailedMessage, list[bytes]]] = []
         for consumer in consumers:
             operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
-            with self.connection.transaction():  # one snapshot
-                self.connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+            with read_only_snapshot(self.connection):
                 for outcome in operations.actions.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome
                 for query, into in (

@@ -11,7 +11,6 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any
 
 import sqlalchemy
 from psycopg import IsolationLevel
@@ -19,13 +18,11 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
 from consumer.ledger import Connection
+from consumer.ledger.session import inherited_settings
 from consumer.processing.errors import brief
 from outbox.errors import DatabaseUnavailable
 
 _log = logging.getLogger("consumer.process")
-
-_NAMES = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
-_QUERY = "SELECT " + ", ".join(f"current_setting('{name}')" for name in _NAMES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,22 +71,21 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
     except Exception as error:
         raise DatabaseUnavailable(f"cannot read the settings of session_factory's engine: {brief(error)}") from error
     with raw.transaction():
-        [ours] = raw.cursor(row_factory=tuple_row).execute(_QUERY)
-    local = {name: value for name, value, own in zip(_NAMES, theirs, ours, strict=True) if value != own}
+        ours = inherited_settings(raw.cursor(row_factory=tuple_row))
+    local = {name: value for name, value in theirs.items() if value != ours[name]}
     levels = (
-        local.pop("transaction_isolation", ours[0]),
+        local.pop("transaction_isolation", ours["transaction_isolation"]),
         engine.get_execution_options().get("isolation_level", ""),
-        ours[0],
+        ours["transaction_isolation"],
     )
     known = (IsolationLevel.__members__.get(level.upper().replace(" ", "_")) for level in levels)
     return EngineSettings(max(filter(None, known)), local, engine.dialect)  # the strictest
 
 
-def _query(engine: sqlalchemy.Engine) -> Any:
+def _query(engine: sqlalchemy.Engine) -> dict[str, str]:
     pool = engine.pool.recreate()  # pooled connections may belong to another process or event loop
     try:
-        with closing(pool.connect()) as connection, closing(connection.cursor()) as cursor:
-            cursor.execute(_QUERY)
-            return cursor.fetchone()
+        with closing(pool.connect()) as connection:
+            return inherited_settings(connection.cursor())
     finally:
         pool.dispose()

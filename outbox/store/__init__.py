@@ -19,7 +19,7 @@ from outbox.store.batches import BatchQueries, StreamHead, StreamPart
 from outbox.store.epochs import EpochQueries
 from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, SelectionSummary
 from outbox.store.groups import Group, GroupProgress, GroupQueries
-from outbox.store.inserts import insert
+from outbox.store.inserts import insert, insert_expression
 from outbox.store.pauses import Pause, PauseQueries
 from outbox.store.retention import PartitionQueries, RetentionQueries
 from outbox.store.server import (
@@ -62,6 +62,7 @@ __all__ = [
     "Window",
     "database_facts",
     "insert",
+    "insert_expression",
     "is_readable",
     "is_session_pooled",
     "may_partition",

@@ -7,12 +7,15 @@ IDs of another cluster.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import LiteralString
+from typing import Any, LiteralString
 
+import sqlalchemy
 from psycopg import sql
 
 from outbox.postgres.schema import COLUMNS
+from outbox.tables import outbox_table
 
 
 @lru_cache(maxsize=256)
@@ -28,3 +31,9 @@ def insert(schema: str, events: int) -> LiteralString:
         sql.SQL(", ").join([row] * events),
     )
     return statement.as_string(None)
+
+
+def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchemy.Insert:
+    """Return the same INSERT as a SQLAlchemy expression, for other drivers and for ``schema_translate_map``."""
+    values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
+    return sqlalchemy.insert(outbox_table(schema)).inline().values(values)
