@@ -15,7 +15,7 @@ from psycopg.rows import tuple_row
 
 from consumer import ledger
 from outbox.errors import InvalidKey, SettingsError
-from outbox.postgres.drivers import Caller, connection_of, explained, refuse_autocommit, run_sync
+from outbox.postgres.drivers import Caller, MissingTablesTranslator, connection_of, refuse_autocommit, run_sync
 from outbox.settings import check_schema
 from outbox.transport import CONSUMER_NAME
 
@@ -59,7 +59,7 @@ def first_time(session: Caller, scope: str, key: str, *, schema: str = "public")
     connection = connection_of(session, "first_time")
     if not isinstance(connection, psycopg.Connection) and connection.dialect.name != "postgresql":
         raise SettingsError(f"first_time needs PostgreSQL, not {connection.dialect.name}")
-    with explained("consumer", schema):
+    with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.Connection):
             return connection.cursor(row_factory=tuple_row).execute(statement, arguments).fetchone() is not None
         return connection.exec_driver_sql(statement, arguments).first() is not None
@@ -72,7 +72,7 @@ async def first_time_async(session: AsyncCaller, scope: str, key: str, *, schema
     arguments = _arguments(scope, key)
     statement = ledger.claim_key(check_schema(schema))
     refuse_autocommit(session)
-    with explained("consumer", schema):
+    with MissingTablesTranslator("consumer", schema):
         cursor = await session.cursor(row_factory=tuple_row).execute(statement, arguments)
         return await cursor.fetchone() is not None
 

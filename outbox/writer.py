@@ -20,7 +20,14 @@ from sqlalchemy.exc import SQLAlchemyError
 from outbox import store
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent, SettingsError
-from outbox.postgres.drivers import SESSIONS, Caller, connection_of, explained, refuse_autocommit, run_sync
+from outbox.postgres.drivers import (
+    SESSIONS,
+    Caller,
+    MissingTablesTranslator,
+    connection_of,
+    refuse_autocommit,
+    run_sync,
+)
 from outbox.settings import check_schema
 from outbox.telemetry import tracing as otel
 
@@ -65,7 +72,9 @@ class Writer:
             return
         if isinstance(session, SESSIONS):
             session.flush()
-        with explained("outbox", self.schema):  # excludes the flush, which may hit missing application tables
+        with MissingTablesTranslator(
+            "outbox", self.schema
+        ):  # excludes the flush, which may hit missing application tables
             if isinstance(connection, psycopg.Connection):
                 connection.execute(store.insert(self.schema, len(rows)), _parameters(rows))
                 return
@@ -89,7 +98,7 @@ class Writer:
         rows = self._rows(events)
         refuse_autocommit(session)
         if rows:
-            with explained("outbox", self.schema):
+            with MissingTablesTranslator("outbox", self.schema):
                 await session.execute(store.insert(self.schema, len(rows)), _parameters(rows))
 
     def _rows(self, events: tuple[Event, ...]) -> list[tuple[Any, ...]]:

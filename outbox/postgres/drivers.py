@@ -113,7 +113,7 @@ def refuse_autocommit(connection: Any) -> None:
     )
 
 
-class explained:
+class MissingTablesTranslator:
     """Translate a missing-table error into one that names the migration command.
 
     This is a class because a generator-based context manager costs ten times as much on the write path.
