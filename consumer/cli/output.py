@@ -80,7 +80,17 @@ def print_list(records: Iterable[dict[str, Any]]) -> bool:
 
 
 def run_steps(steps: Iterable[Progress], stopping: Stop, chosen: Chosen, label: str, as_json: bool) -> None:
-    """Run the steps and print a summary."""
+    """Run a paged requeue or discard with a progress display, and print a summary even if a page fails.
+
+    Args:
+        steps: Processes one page per iteration, and yields the running totals.
+        stopping: The flag that `steps` checks between pages. SIGINT and SIGTERM set it.
+        chosen: The dead letters that `steps` processes.
+        label: The action, such as "requeued". With underscores for spaces, it is also the JSON field of the count.
+
+    Raises:
+        typer.Exit: With code 1 if the run stopped early, or 3 if it finished but skipped dead letters.
+    """
     stop_on_signals(stopping.set)
     progress = Progress()
     try:

@@ -8,8 +8,16 @@ A handler cannot tell how many events were read with its own: each call has its 
         COMMIT, usually without waiting for the disk         transactions
     barrier: wait for the disk and check the ledger rows     transactions
 
-If a handler fails, `errors` classifies the exception, `outcomes` chooses between a retry and a dead letter, and
-`bookkeeping` stores the result.
-
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
+
+* `processor`: the worker's interface to the consumer's database.
+* `planning`: divides a group of deliveries into units, each one transaction with at most one handler call.
+* `runner`: runs the units and recovers from failed transactions.
+* `transactions`, `pipeline`: the group's transactions, and several statements per round trip.
+* `bookkeeping`: writes ledger rows, versions, retries and dead letters.
+* `invocation`, `event_loop`, `timeouts`: one handler call, async handlers, and handler timeouts.
+* `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
+* `django_orm`: makes Django's ORM join the transaction.
+* `guard`: keeps a handler inside the transaction.
+* `errors`, `outcomes`, `reporting`: classify a failure, choose between retry and dead letter, and log the result.
 """

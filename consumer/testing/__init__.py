@@ -2,6 +2,13 @@
 
 `consumer.processing` decides each outcome, as in production, but the ledger is in memory and failures are retried
 immediately. To test against PostgreSQL or with concurrent workers, use the pytest fixtures (docs/how-to/testing.md).
+
+* `rehearsal`: delivers events repeatedly and in random order.
+* `events`: converts events to envelopes.
+* `transactions`: runs each handler in a savepoint of the test's Session.
+* `ledger`: the in-memory ledger.
+* `recording`: captures the events that handlers record.
+* `results`: collects and checks the results.
 """
 
 from consumer.testing.events import envelope
