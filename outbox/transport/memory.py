@@ -33,8 +33,52 @@ class _Pending:
 
 @dataclass
 class _Group:
+    """A consumer group on one stream. `entries` is the stream's own dictionary. The caller holds the lock."""
+
+    stream: str
+    entries: Mapping[int, dict[bytes, bytes]]
     last_delivered: int = 0
     pending: dict[int, _Pending] = field(default_factory=dict)
+
+    @property
+    def first_unacknowledged(self) -> int:
+        return min(self.pending, default=self.last_delivered + 1)
+
+    def deliver_new(self, consumer: str, count: int) -> list[Delivery]:
+        """Deliver up to `count` entries that the group has not read."""
+        numbers = [number for number in self.entries if number > self.last_delivered][:count]
+        for number in numbers:
+            self.last_delivered = number
+            self.pending[number] = _Pending(consumer, time.monotonic(), 1)
+        return [self._delivery(number) for number in numbers]
+
+    def claim(self, consumer: str, idle_seconds: float, count: int, cursor: str | None) -> Claim:
+        """Take over one page of idle deliveries. Those whose entry was deleted are dropped and reported."""
+        now, start = time.monotonic(), int(cursor or 0)
+        due = sorted(n for n, p in self.pending.items() if n > start and now - p.delivered_at >= idle_seconds)
+        page = due[:count]
+        deliveries, missing = [], []
+        for number in page:
+            if number in self.entries:
+                self.pending[number] = _Pending(consumer, now, self.pending[number].count + 1)
+                deliveries.append(self._delivery(number))
+            else:
+                del self.pending[number]
+                missing.append(str(number))
+        return Claim(deliveries, missing, str(page[-1]) if len(page) == count else None)
+
+    def pending_at(self, consumer: str, count: int) -> list[Delivery]:
+        """Return the oldest unacknowledged deliveries of `consumer`."""
+        owned = [number for number in sorted(self.pending) if self.pending[number].consumer == consumer][:count]
+        return [self._delivery(number) for number in owned if number in self.entries]
+
+    def claim_of(self, consumer: str, delivery: Delivery) -> _Pending | None:
+        """Return the delivery's claim if `consumer` holds it."""
+        pending = self.pending.get(int(delivery.receipt))
+        return pending if pending and pending.consumer == consumer else None
+
+    def _delivery(self, number: int) -> Delivery:
+        return Delivery(self.stream, str(number), self.entries[number], self.pending[number].count)
 
 
 @dataclass
@@ -49,6 +93,24 @@ class _Stream:
     absent: int = 0
     entries: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
     groups: dict[str, _Group] = field(default_factory=dict)
+
+    def group_state(self, name: str) -> GroupState:
+        group = self.groups[name]
+        oldest = str(min(group.pending)) if group.pending else None
+        acked, _, basis = self.batch_before(group.first_unacknowledged)
+        delivered, undelivered, _ = self.batch_before(group.last_delivered + 1)
+        return GroupState(name, len(group.pending), oldest, acked, delivered, undelivered, None, basis)
+
+    def batch_before(self, start: int) -> tuple[int | None, int, str]:
+        """Find the first batch at or after `start`. Return its number minus one, its entries left, and its label."""
+        remaining = [number for number in self.entries if number >= start]
+        if remaining and remaining[0] < self.since:
+            return None, 0, ""
+        for count, number in enumerate(remaining, 1):
+            label = self.entries[number].get(b"batch", b"").decode()
+            if (batch := batch_number(label)) is not None:
+                return batch - 1, count, label
+        return (self.marker.seq, len(remaining), self.marker.label) if self.marker else (0, len(remaining), "")
 
 
 class MemoryTransport:
@@ -153,15 +215,8 @@ class MemoryTransport:
             found = self._streams.get(stream)
             if found is None:
                 return StreamState(0, 0, 0, [])
-            states, trimmed = [], 0
-            starts = {
-                name: min(group.pending, default=group.last_delivered + 1) for name, group in found.groups.items()
-            }
-            for name, group in found.groups.items():
-                oldest = str(min(group.pending)) if group.pending else None
-                acked, _, basis = self._batch_before(found, starts[name])
-                delivered, undelivered, _ = self._batch_before(found, group.last_delivered + 1)
-                states.append(GroupState(name, len(group.pending), oldest, acked, delivered, undelivered, None, basis))
+            states, trimmed = [found.group_state(name) for name in found.groups], 0
+            starts = {name: group.first_unacknowledged for name, group in found.groups.items()}
             if keep_seconds is not None and starts and starts.keys() >= set(groups):  # entries have no timestamps
                 old = [number for number in found.entries if number < min(starts.values())]
                 for number in old:
@@ -170,7 +225,7 @@ class MemoryTransport:
                 found.absent += trimmed
             missing = found.added - len(found.entries) - found.absent if found.since else 0
             if missing and needed is not None and found.groups.keys() == set(groups):
-                first, _, _ = self._batch_before(found, found.since)
+                first, _, _ = found.batch_before(found.since)
                 intact = all(number in found.entries for number in range(found.since, found.added + 1))
                 if intact and first is not None and first <= needed:
                     missing, found.absent = 0, found.added - len(found.entries)
@@ -186,19 +241,6 @@ class MemoryTransport:
                     break
                 ids.append(uuid.UUID(entries[receipt][b"id"].decode()))
             return ids
-
-    @staticmethod
-    def _batch_before(stream: _Stream, start: int) -> tuple[int | None, int, str]:
-        """Find the first batch at or after `start`. Return its number minus one, its entries left, and its label."""
-        remaining = [number for number in stream.entries if number >= start]
-        if remaining and remaining[0] < stream.since:
-            return None, 0, ""
-        for count, number in enumerate(remaining, 1):
-            label = stream.entries[number].get(b"batch", b"").decode()
-            if (batch := batch_number(label)) is not None:
-                return batch - 1, count, label
-        marker = stream.marker
-        return (marker.seq, len(remaining), marker.label) if marker else (0, len(remaining), "")
 
     def memory_share(self) -> float | None:
         return None
@@ -231,7 +273,8 @@ class MemoryTransport:
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
         with self._changed:
             for stream in streams:
-                self._streams.setdefault(stream, _Stream()).groups.setdefault(group, _Group())
+                found = self._streams.setdefault(stream, _Stream())
+                found.groups.setdefault(group, _Group(stream, found.entries))
         return {}
 
     def read(
@@ -240,20 +283,11 @@ class MemoryTransport:
         deadline = time.monotonic() + block_seconds
         with self._changed:
             while True:
-                found = [d for stream in streams for d in self._deliver_new(group, consumer, stream, count)]
+                found = [d for stream in streams for d in self._group(group, stream).deliver_new(consumer, count)]
                 remaining = deadline - time.monotonic()
                 if found or remaining <= 0:
                     return found
                 self._changed.wait(remaining)
-
-    def _deliver_new(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        state = self._group(group, stream)
-        entries = self._streams[stream].entries
-        numbers = [number for number in entries if number > state.last_delivered][:count]
-        for number in numbers:
-            state.last_delivered = number
-            state.pending[number] = _Pending(consumer, time.monotonic(), 1)
-        return [Delivery(stream, str(number), entries[number]) for number in numbers]
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
         """Do nothing: job outcomes are not stored."""
@@ -269,21 +303,7 @@ class MemoryTransport:
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
         with self._changed:
-            state = self._group(group, stream)
-            entries = self._streams[stream].entries
-            now, start = time.monotonic(), int(cursor or 0)
-            due = sorted(n for n, p in state.pending.items() if n > start and now - p.delivered_at >= idle_seconds)
-            page = due[:count]
-            deliveries, missing = [], []
-            for number in page:
-                if number not in entries:
-                    del state.pending[number]
-                    missing.append(str(number))
-                    continue
-                pending = state.pending[number]
-                state.pending[number] = _Pending(consumer, now, pending.count + 1)
-                deliveries.append(Delivery(stream, str(number), entries[number], pending.count + 1))
-            return Claim(deliveries, missing, str(page[-1]) if len(page) == count else None)
+            return self._group(group, stream).claim(consumer, idle_seconds, count, cursor)
 
     def reclaim_when_due(self) -> None:
         """Do nothing: queues are treated as streams."""
@@ -302,9 +322,7 @@ class MemoryTransport:
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         with self._changed:
-            pending, entries = self._group(group, stream).pending, self._streams[stream].entries
-            owned = [number for number in sorted(pending) if pending[number].consumer == consumer][:count]
-            return [Delivery(stream, str(n), entries[n], pending[n].count) for n in owned if n in entries]
+            return self._group(group, stream).pending_at(consumer, count)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         with self._changed:
@@ -326,8 +344,7 @@ class MemoryTransport:
         for delivery in deliveries:
             stream = self._streams.get(delivery.stream)
             state = stream.groups.get(group) if stream else None
-            pending = state.pending.get(int(delivery.receipt)) if state else None
-            if pending is not None and pending.consumer == consumer:
+            if state and (pending := state.claim_of(consumer, delivery)):
                 found.append((pending, delivery))
         return found
 
