@@ -1,6 +1,8 @@
 """Job queues on Redis.
 
-* `transport`: job transitions, submission and status.
+* `transport`: the public interface, submission and acknowledgement.
+* `claims`: renewal, release, takeover and expiry of claims.
+* `admin`: job lookup, cancellation and queue status.
 * `reader` and `listeners`: blocking reads and their notifications.
 * `registry`: queue discovery.
 * `scripts` and `codec`: the Lua scripts, their arguments and their replies.

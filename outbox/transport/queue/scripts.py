@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from typing import Any
 
-from outbox.transport.redis.scripts import Script
+from outbox.errors import TransportError
+from outbox.transport.naming import queue_of
+from outbox.transport.redis.scripts import Script, ScriptRunner
 
 _log = logging.getLogger("outbox.transport.list")
 
@@ -27,3 +30,43 @@ def log_lost(stream: str, lost: Sequence[bytes]) -> None:
             lost[0].decode(errors="replace"),
             extra={"action": "jobs_lost", "stream": stream, "lost": len(lost)},
         )
+
+
+class QueueScripts:
+    """Runs a script on one queue or on several."""
+
+    def __init__(self, run: ScriptRunner) -> None:
+        self.run = run
+
+    def on_queue(self, stream: str, script: Script, *arguments: Any) -> Any:
+        """Run a script on one queue. An error reply raises `TransportError`."""
+        (reply,) = self.run(script, [(stream, arguments)])
+        if isinstance(reply, TransportError):
+            raise reply
+        return reply
+
+    def on_each(
+        self, streams: Sequence[str], script: Script, arguments: tuple[Any, ...], level: int
+    ) -> list[tuple[str, Any]]:
+        """Run a script on each queue. Unusable queues are logged and skipped.
+
+        Raises:
+            TransportError: No queue is usable.
+        """
+        found, failed = [], []
+        replies = self.run(script, [(stream, arguments) for stream in streams])
+        for stream, reply in zip(streams, replies, strict=True):
+            if isinstance(reply, TransportError):
+                _log.log(
+                    level,
+                    "skipping queue %s: %s",
+                    queue_of(stream),
+                    reply,
+                    extra={"action": "queue_failed", "stream": stream},
+                )
+                failed.append(reply)
+            else:
+                found.append((stream, reply))
+        if failed and not found:
+            raise failed[0]
+        return found

@@ -15,7 +15,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import secrets
 import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,26 +24,23 @@ from typing import Any, Final
 
 import redis
 
-from outbox.envelope import QUEUE_PREFIX, Event, wire
+from outbox.envelope import Event, wire
 from outbox.errors import StreamUnusable, TransportError
-from outbox.transport.naming import queue_of
+from outbox.transport.queue.admin import JobAdministration
+from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
-    decode_text,
     encode_outcome,
     job_row,
-    parse_deliveries,
-    parse_job_state,
-    parse_queue_state,
     parse_stream_state,
     split_receipt,
 )
 from outbox.transport.queue.reader import QueueReader
 from outbox.transport.queue.registry import QueueRegistry
-from outbox.transport.queue.scripts import CLAIM, GROUP, HOLD, INSPECT, PUBLISH, SETTLE, log_lost
+from outbox.transport.queue.scripts import GROUP, INSPECT, PUBLISH, SETTLE, QueueScripts
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
-from outbox.transport.redis.scripts import Script, packed
+from outbox.transport.redis.scripts import packed
 from outbox.transport.redis.servers import Server
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
 
@@ -52,8 +48,6 @@ _log = logging.getLogger("outbox.transport.list")
 
 #: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000
-#: Maximum jobs per queue that one `ListTransport.reclaim` call requeues.
-_RECLAIM_LIMIT = 128
 #: Delay before a failed reclaim is retried.
 _RECLAIM_RETRY_SECONDS = 1.0
 _COMPLETED = Settled("completed")
@@ -79,10 +73,14 @@ class ListTransport(RelayedTransport):
         kept: int = KEPT,
     ) -> None:
         super().__init__(client, prefix, wait)
-        self._claim_seconds, self._claim_ms, self._history_size = claim_seconds, round(claim_seconds * 1000), kept
+        self._claim_seconds, self._history_size = claim_seconds, kept
+        claim_ms = round(claim_seconds * 1000)
         self._reclaim_due = 0.0
         self._registry = QueueRegistry(self._servers, prefix)
-        self._reader = QueueReader(self._servers, self._script, self._key, self._claim_ms, kept)
+        self._reader = QueueReader(self._servers, self._script, self._key, claim_ms, kept)
+        self._scripts = QueueScripts(self._script)
+        self._claims = QueueClaims(self._scripts, claim_ms, kept)
+        self._admin = JobAdministration(self._scripts, self._registry, kept)
 
     def close(self) -> None:
         self._reader.close()
@@ -102,7 +100,7 @@ class ListTransport(RelayedTransport):
         Jobs start out of order, so `GroupState.delivered` is the newest batch and `undelivered` counts all jobs that
         have not started.
         """
-        return parse_stream_state(*self._run_on_queue(stream, INSPECT, "state"))
+        return parse_stream_state(*self._scripts.on_queue(stream, INSPECT, "state"))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
         """Inspect several queues in one round trip."""
@@ -115,7 +113,7 @@ class ListTransport(RelayedTransport):
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
         """Return the IDs of outstanding jobs only."""
         ids = []
-        for each in self._run_on_queue(stream, INSPECT, "after", batch, limit):
+        for each in self._scripts.on_queue(stream, INSPECT, "after", batch, limit):
             with suppress(ValueError):  # written externally
                 ids.append(uuid.UUID(each.decode(errors="replace")))
         return ids
@@ -126,7 +124,7 @@ class ListTransport(RelayedTransport):
     def drop_group(self, group: str, stream: str) -> bool:
         """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
-            return bool(self._run_on_queue(stream, GROUP, "drop", group) == 1)
+            return bool(self._scripts.on_queue(stream, GROUP, "drop", group) == 1)
         except StreamUnusable:  # there is no such queue
             return False
 
@@ -164,29 +162,12 @@ class ListTransport(RelayedTransport):
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
         arguments = [part for event_id, outcome in ended.items() for part in (event_id, "", *encode_outcome(outcome))]
         if arguments:
-            self._run_on_queue(stream, SETTLE, "settle", self._history_size, *arguments)
+            self._scripts.on_queue(stream, SETTLE, "settle", self._history_size, *arguments)
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
-        jobs, lost, next_cursor = self._run_on_queue(
-            stream,
-            CLAIM,
-            "overdue",
-            self._claim_ms,
-            count,
-            self._history_size,
-            group,
-            consumer,
-            secrets.token_hex(8),
-            round(idle_seconds * 1000),
-            cursor or "",
-        )
-        return Claim(
-            parse_deliveries(stream, jobs),
-            [each.decode(errors="replace") for each in lost],
-            next_cursor.decode() or None,
-        )
+        return self._claims.take_over(group, consumer, stream, idle_seconds, count, cursor)
 
     def reclaim(self) -> int:
         """Requeue jobs that were not renewed or claimed for 1.5 claim periods, and return their number.
@@ -196,19 +177,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue is usable.
         """
-        arguments = ("reclaim", self._claim_ms, _RECLAIM_LIMIT, self._history_size, "", "", "")
-        requeued = 0
-        for stream, (_, lost, ready) in self._run_on_each(self._registry.streams(), CLAIM, arguments, logging.DEBUG):
-            log_lost(stream, lost)
-            requeued += ready
-            if ready:
-                _log.info(
-                    "%d jobs of %s were requeued because their claims expired",
-                    ready,
-                    stream,
-                    extra={"action": "reclaimed", "stream": stream, "jobs": ready},
-                )
-        return requeued
+        return self._claims.requeue_expired(self._registry.streams())
 
     def reclaim_when_due(self) -> None:
         """Run `reclaim` four times per claim period, so that abandoned jobs are ready within two periods.
@@ -219,7 +188,7 @@ class ListTransport(RelayedTransport):
         if time.monotonic() >= self._reclaim_due:
             delay = self._claim_seconds / 4
             try:
-                if self.reclaim() >= _RECLAIM_LIMIT:
+                if self.reclaim() >= RECLAIM_LIMIT:
                     delay = 0
             except StreamUnusable:  # permission denied: the server logs each denial, so do not retry early
                 pass
@@ -230,45 +199,19 @@ class ListTransport(RelayedTransport):
                 self._reclaim_due = time.monotonic() + delay
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
-        self._update_claims("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])
+        self._claims.update("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._update_claims("keep", consumer, consumer, [(d, d.count) for d in deliveries], include_failed=False)
+        return self._claims.update("keep", consumer, consumer, [(d, d.count) for d in deliveries], include_failed=False)
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._update_claims("keep", consumer, consumer, [(d, "") for d in deliveries])
+        return self._claims.update("keep", consumer, consumer, [(d, "") for d in deliveries])
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        jobs, _, _ = self._run_on_queue(
-            stream, CLAIM, "left", self._claim_ms, count, self._history_size, group, consumer, ""
-        )
-        return parse_deliveries(stream, jobs)
+        return self._claims.held_by(group, consumer, stream, count)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        return self._update_claims("keep", consumer, late, [(d, d.count) for d in deliveries], include_failed=False)
-
-    def _update_claims(
-        self,
-        mode: str,
-        consumer: str,
-        owner: str,
-        counts: Sequence[tuple[Delivery, int | str]],
-        include_failed: bool = True,
-    ) -> list[Delivery]:
-        """Update and return the deliveries of `owner`. `include_failed` also returns those of failed queues."""
-        calls: dict[str, list[Any]] = {}
-        for delivery, count in counts:
-            arguments = calls.setdefault(delivery.stream, [mode, self._claim_ms, consumer, owner])
-            arguments += [*split_receipt(delivery.receipt), count]
-        replies = self._script(HOLD, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
-        raise_unless_recoverable(replies)
-        owned: dict[str, set[str] | None] = {
-            stream: None if isinstance(reply, TransportError) else set(map(decode_text, reply))
-            for stream, reply in zip(calls, replies, strict=True)
-        }
-        return [
-            d for d, _ in counts if (include_failed if (receipts := owned[d.stream]) is None else d.receipt in receipts)
-        ]
+        return self._claims.update("keep", consumer, late, [(d, d.count) for d in deliveries], include_failed=False)
 
     # --- job submission and status ---
 
@@ -308,8 +251,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        found = self._run_on_queue(QUEUE_PREFIX + queue, INSPECT, "job", job_id)
-        return parse_job_state(queue, *found) if found else None
+        return self._admin.job(queue, job_id)
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
         """List jobs by status: unstarted jobs in queue order, finished jobs newest first.
@@ -320,11 +262,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        states = []
-        for each in self._run_on_queue(QUEUE_PREFIX + queue, INSPECT, "jobs", status, limit, after):
-            with suppress(ValueError):  # written externally
-                states.append(parse_job_state(queue, *each))
-        return states
+        return self._admin.jobs(queue, status, limit, after)
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
         """Cancel a job that has not started or awaits a retry. Running and finished jobs are unchanged.
@@ -334,10 +272,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be used.
         """
-        previous = self._run_on_queue(
-            QUEUE_PREFIX + queue, SETTLE, "cancel", self._history_size, job_id, "", "", "", ""
-        )
-        return previous.decode() or None
+        return self._admin.cancel(queue, job_id)
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
         """Return the installation's queues, sorted by name. Unreadable queues are logged and skipped.
@@ -349,45 +284,4 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue can be read.
         """
-        streams = sorted({*self._registry.streams(), *(QUEUE_PREFIX + name for name in also)})
-        return [
-            parse_queue_state(queue_of(stream), state)
-            for stream, state in self._run_on_each(
-                streams, INSPECT, ("state", "ended" if ended else ""), logging.WARNING
-            )
-        ]
-
-    # --- internals ---
-
-    def _run_on_queue(self, stream: str, script: Script, *arguments: Any) -> Any:
-        """Run a script on one queue. An error reply raises `TransportError`."""
-        (reply,) = self._script(script, [(stream, arguments)])
-        if isinstance(reply, TransportError):
-            raise reply
-        return reply
-
-    def _run_on_each(
-        self, streams: Sequence[str], script: Script, arguments: tuple[Any, ...], level: int
-    ) -> list[tuple[str, Any]]:
-        """Run a script on each queue. Unusable queues are logged and skipped.
-
-        Raises:
-            TransportError: No queue is usable.
-        """
-        found, failed = [], []
-        replies = self._script(script, [(stream, arguments) for stream in streams])
-        for stream, reply in zip(streams, replies, strict=True):
-            if isinstance(reply, TransportError):
-                _log.log(
-                    level,
-                    "skipping queue %s: %s",
-                    queue_of(stream),
-                    reply,
-                    extra={"action": "queue_failed", "stream": stream},
-                )
-                failed.append(reply)
-            else:
-                found.append((stream, reply))
-        if failed and not found:
-            raise failed[0]
-        return found
+        return self._admin.queues(also, ended)
