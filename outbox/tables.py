@@ -185,6 +185,43 @@ def metadata(schema: str = "public") -> MetaData:
         Column("since", time, nullable=False, server_default=now, doc="start of the pause"),
         info={"doc": "Streams currently paused by the relay."},
     )
+    Table(
+        "outbox_lease",
+        meta,
+        Column("id", Boolean, primary_key=True, server_default=text("true"), doc="always true: there is one row"),
+        Column(
+            "instance",
+            Text,
+            nullable=False,
+            server_default=text("''"),
+            doc="server start time and database OID at the last renewal",
+        ),
+        Column(
+            "origin",
+            Text,
+            nullable=False,
+            server_default=text("''"),
+            doc="system identifier and database OID at the last renewal",
+        ),
+        Column("timeline", Integer, nullable=False, server_default=text("0"), doc="timeline then; 0: not reported"),
+        Column(
+            "stamp",
+            BigInteger,
+            nullable=False,
+            server_default=text("0"),
+            doc="time of the last renewal by the Redis clock, in Unix milliseconds; always increases",
+        ),
+        Column("refused_by", Text, doc="digest of the Redis address and key prefix where a relay was refused"),
+        Column("refused_at", BigInteger, doc="start of the refusal, in the unit of `stamp`"),
+        Column(
+            "permanent",
+            Boolean,
+            nullable=False,
+            server_default=text("false"),
+            doc="whether the refusal lasts until `outbox new-epoch`",
+        ),
+        info={"doc": "The last renewal of the publisher lease, which distinguishes this database from its copies."},
+    )
     return meta
 
 
