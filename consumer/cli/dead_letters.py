@@ -84,7 +84,7 @@ def show(
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Show details of dead letters. Field values require --payload. Changes nothing.
+    """Show dead letters with their causes and tracebacks. Field values require --payload. Changes nothing.
 
     Example: consumer dead show wallet 17 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --payload
     """
@@ -95,7 +95,7 @@ def show(
             letters = operations.dead_letters_with_fields(connection, selection)
             if as_json:
                 found = print_list(
-                    failure_record(letter) | {"fields": field_records(field_pairs(parts), payload)}
+                    failure_record(letter, traceback=True) | {"fields": field_records(field_pairs(parts), payload)}
                     for letter, parts in letters
                 )
             else:
@@ -103,7 +103,7 @@ def show(
                     typer.echo(("\n" if found else "") + "\n".join(dead_letter_lines(name, letter, parts, payload)))
                     found = True
     if not found:
-        raise SettingsError(f"consumer {name!r} has no such dead letter")
+        raise SettingsError(_not_found(name))
 
 
 @app.command()
@@ -193,19 +193,22 @@ def export(
         written = 0
         with _open_output(output) as file, connection.transaction(), report_elapsed("exporting"):
             for letter, parts in operations.dead_letters_with_fields(connection, selection):
-                file.write(
-                    json.dumps(failure_record(letter) | {"fields": field_records(field_pairs(parts), True)}) + "\n"
-                )
+                fields = field_records(field_pairs(parts), True)
+                file.write(json.dumps(failure_record(letter, traceback=True) | {"fields": fields}) + "\n")
                 written += 1
         explain_empty(connection, operations, written, selection)
     typer.echo(f"{written:,} dead letters exported", err=True)
+
+
+def _not_found(consumer: str) -> str:
+    return f"consumer {consumer!r} has no such dead letter; see: consumer dead list {consumer}"
 
 
 def _print_selection(
     connection: Connection, operations: Operations, selection: Selection, chosen: Chosen, as_json: bool
 ) -> None:
     if not chosen and (selection.numbers or selection.events):
-        raise SettingsError(f"consumer {operations.consumer!r} has no such dead letter")
+        raise SettingsError(_not_found(operations.consumer))
     if as_json:
         return
     for reason, type, count in chosen.kinds:

@@ -80,12 +80,12 @@ class OperatorActions(ConsumerQueries):
             WITH moved AS (
                 INSERT INTO {{message_failures}} (
                     consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason, past_gap,
-                    error_class, error, first_failed_at, last_failed_at)
+                    error_class, error, causes, traceback, first_failed_at, last_failed_at)
                 SELECT consumer, stream, stream_id, {TOPIC}, event_id, type, key, version, fields, 'failed',
                        id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
                            SELECT FROM {{message_failures}} w WHERE w.consumer = d.consumer AND w.topic = d.topic
                            AND w.key = d.key AND w.version < d.version),
-                       error_class, error, first_failed_at, created_at
+                       error_class, error, causes, traceback, first_failed_at, created_at
                 FROM {{dead_letters}} d WHERE id = ANY (%(numbers)s::bigint[])
                 ORDER BY array_position(%(numbers)s::bigint[], id)
                 ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id

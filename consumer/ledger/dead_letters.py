@@ -40,6 +40,8 @@ class DeadLetter:
     error: str
     attempts: int
     error_class: str | None = None
+    causes: list[str] | None = None
+    traceback: str | None = None
 
     def parts(self) -> list[bytes]:
         """Return alternating names and values; if `cut`, only a prefix of each of the first 512 fields."""
@@ -64,9 +66,9 @@ class DeadLetters(ConsumerQueries):
         """Insert dead letters. An undecodable entry is stored once; a conflict waits up to `lock_timeout_seconds`."""
         statement = with_lock_timeout("""
             INSERT INTO {dead_letters} (consumer, stream, stream_id, event_id, topic, type, key, version, reason,
-                                        error_class, error, fields, attempts, first_failed_at, cut)
+                                        error_class, error, fields, attempts, first_failed_at, cut, causes, traceback)
             SELECT %s, %s, %s, %s::uuid, %s, %s, %s, %s::bigint, %s, %s, %s, %s::bytea[], %s::integer,
-                   coalesce(%s::timestamptz, now()), %s
+                   coalesce(%s::timestamptz, now()), %s, %s::text[], %s
             FROM before
             ON CONFLICT (consumer, stream, stream_id) WHERE event_id IS NULL DO NOTHING RETURNING id
         """)
@@ -92,6 +94,8 @@ class DeadLetters(ConsumerQueries):
                     letter.attempts,
                     delivery.first_failed_at if isinstance(delivery, LeasedRetry) else None,
                     letter.cut,
+                    letter.causes,
+                    letter.traceback,
                 ),
             )
 

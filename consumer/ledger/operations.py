@@ -24,11 +24,11 @@ from outbox.envelope import QUEUE_PREFIX
 
 _DEAD_COLUMNS = f"""
     id, event_id, {TOPIC} AS topic, type, key, version, reason, error_class, error, attempts, first_failed_at,
-    created_at, stream, stream_id, cut, NULL::timestamptz, NULL::timestamptz
+    created_at, stream, stream_id, cut, NULL::timestamptz, NULL::timestamptz, causes
 """
 _WAITING_COLUMNS = """
     id, event_id, topic, type, key, version, reason, error_class, error, attempts, first_failed_at, last_failed_at,
-    stream, stream_id, false, next_attempt_at, give_up_at
+    stream, stream_id, false, next_attempt_at, give_up_at, causes
 """
 
 
@@ -65,7 +65,7 @@ class Operations(ConsumerQueries):
         self, connection: Connection, selection: Selection
     ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `dead_letters`, with alternating raw field names and values. Fetches are small: rows may be large."""
-        select = f"SELECT {_DEAD_COLUMNS}, fields FROM {{dead_letters}}"
+        select = f"SELECT {_DEAD_COLUMNS}, traceback, fields FROM {{dead_letters}}"
         for *row, fields in self._stream(connection, select, *self._where_dead(selection), 10):
             yield FailedMessage(*row), fields
 
@@ -81,7 +81,7 @@ class Operations(ConsumerQueries):
     ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `dead_letters_with_fields`, for waiting events."""
         where, parameters = where_clause(self.consumer, selection, "topic", "last_failed_at")
-        select = f"SELECT {_WAITING_COLUMNS}, fields FROM {{message_failures}}"
+        select = f"SELECT {_WAITING_COLUMNS}, traceback, fields FROM {{message_failures}}"
         for *row, fields in self._stream(connection, select, where, parameters, 10):
             yield FailedMessage(*row), fields
 

@@ -71,7 +71,7 @@ class ScheduledRetry:
         reason: See `LeasedRetry`.
         seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
         attempts, tries, starts: The new counter values.
-        error_class, error: The handler's exception.
+        error_class, error, causes, traceback: The handler's exception.
     """
 
     delivery: Delivery
@@ -83,6 +83,8 @@ class ScheduledRetry:
     starts: int = 0
     error_class: str | None = None
     error: str | None = None
+    causes: list[str] | None = None
+    traceback: str | None = None
 
 
 class Retries(ConsumerQueries):
@@ -156,12 +158,13 @@ class Retries(ConsumerQueries):
         insert = """
             INSERT INTO {message_failures} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,
-                reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error)
+                reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback)
             SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
                    %(version)s::bigint, %(fields)s::bytea[], %(reason)s,
                    clock_timestamp() + make_interval(secs => %(seconds)s),
                    CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
-                   %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s
+                   %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s,
+                   %(causes)s::text[], %(traceback)s
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
         update = """
@@ -178,6 +181,7 @@ class Retries(ConsumerQueries):
                     SELECT FROM {message_failures} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
                 type = %(type)s, key = %(key)s, version = %(version)s,
                 error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
+                causes = coalesce(%(causes)s::text[], causes), traceback = coalesce(%(traceback)s, traceback),
                 last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END
             WHERE id = %(id)s
         """
@@ -199,6 +203,8 @@ class Retries(ConsumerQueries):
                 "starts": retry.starts,
                 "error_class": retry.error_class,
                 "error": retry.error,
+                "causes": retry.causes,
+                "traceback": retry.traceback,
             }
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id})

@@ -64,6 +64,7 @@ class FailedMessage:
         cut: Its fields are truncated.
         next_attempt_at: When a waiting event is due.
         give_up_at: When a parked event is dead-lettered.
+        causes, traceback: Of the handler's exception. Only queries that return the fields load the traceback.
     """
 
     number: int
@@ -83,6 +84,8 @@ class FailedMessage:
     cut: bool = False
     next_attempt_at: datetime | None = None
     give_up_at: datetime | None = None
+    causes: list[str] | None = None
+    traceback: str | None = None
 
 
 def where_clause(

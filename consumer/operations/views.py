@@ -65,8 +65,8 @@ def failure_line(item: FailedMessage) -> str:
     return "  ".join(columns)
 
 
-def failure_record(item: FailedMessage) -> dict[str, Any]:
-    """Return a dead letter or waiting event for JSON."""
+def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str, Any]:
+    """Return a dead letter or waiting event for JSON. Lists omit the `traceback`."""
     found = {
         name: value.astimezone(UTC).isoformat()
         if isinstance(value, datetime)
@@ -77,7 +77,22 @@ def failure_record(item: FailedMessage) -> dict[str, Any]:
     }
     for name in ("cut",) if item.next_attempt_at else ("next_attempt_at", "give_up_at"):
         del found[name]
-    return found
+    if not traceback:
+        del found["traceback"]
+    return found | {"causes": item.causes or []}
+
+
+def _error_lines(item: FailedMessage) -> Iterator[str]:
+    yield f"  error     {plain(item.error)}"
+    for cause in item.causes or ():
+        yield f"  cause     {plain(cause)}"
+
+
+def _traceback_lines(item: FailedMessage) -> Iterator[str]:
+    """Yield the traceback indented, so that its text cannot pass for another property."""
+    if item.traceback:
+        yield "  traceback"
+        yield from (f"    {_escape_unsafe(line)}".rstrip() for line in item.traceback.split("\n"))
 
 
 def field_pairs(parts: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
@@ -115,12 +130,13 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
     yield f"  reason    {plain(letter.reason)}, {format_count(letter.attempts, 'attempt')}"
-    yield f"  error     {plain(letter.error)}"
+    yield from _error_lines(letter)
     yield f"  class     {plain(letter.error_class)}"
     yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
     if letter.cut:
         yield "  truncated its fields are incomplete, so it cannot be requeued"
     yield from field_lines(field_pairs(parts), payload)
+    yield from _traceback_lines(letter)
 
 
 def _escape_unsafe(text: str) -> str:
@@ -261,8 +277,8 @@ def job_record(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> 
         "redis": known,
         "redis_error": str(admin.redis_error) if admin.redis_error else None,
         "ledger": item.outcomes,
-        "waiting": [{"consumer": consumer, **failure_record(failure)} for consumer, failure, _ in item.waiting],
-        "dead": [{"consumer": consumer, **failure_record(failure)} for consumer, failure, _ in item.dead],
+        "waiting": [{"consumer": name, **failure_record(row, traceback=True)} for name, row, _ in item.waiting],
+        "dead": [{"consumer": name, **failure_record(row, traceback=True)} for name, row, _ in item.dead],
         "fields": field_records(_pairs(item), payload),
     }
 
@@ -290,15 +306,17 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
         attempts = format_count(failure.attempts, "attempt")
         yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {next_attempt}"
-        yield f"  error     {plain(failure.error)}"
+        yield from _error_lines(failure)
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)
         yield (
             f"  dead      letter {failure.number}, {plain(failure.reason)}, "
             f"{format_count(failure.attempts, 'attempt')}, dead-lettered {failed_at}"
         )
-        yield f"  error     {plain(failure.error)}"
+        yield from _error_lines(failure)
     pairs = _pairs(item)
     yield from field_lines(pairs, payload)
     if payload and item.state and all(name != b"data" for name, _ in pairs):
         yield "  payload   removed from Redis when the job left its queue; it remains in the outbox until cleanup"
+    for _, failure, _ in item.waiting + item.dead:
+        yield from _traceback_lines(failure)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from pathlib import PurePath
-from traceback import format_exception, walk_tb
+from traceback import walk_tb
 from typing import Final
 
 import psycopg
@@ -13,7 +13,8 @@ import sqlalchemy
 
 from outbox.errors import DatabaseUnavailable
 from outbox.retry import is_database_unavailable
-from outbox.text.redaction import redact
+from outbox.text.exceptions import SafeError, storable
+from outbox.text.row_values import unwrap
 
 DATABASE_ERRORS: Final = (psycopg.Error, sqlalchemy.exc.SQLAlchemyError)
 LOCK_TIMEOUT: Final = "55P03"
@@ -27,17 +28,6 @@ _QUERY_LIMIT: Final = "53400"
 _LIBRARY_PACKAGES: Final = sys.stdlib_module_names | {"consumer", "outbox"}
 
 
-def _original(error: BaseException | None) -> BaseException | None:
-    """Unwrap the driver's error from SQLAlchemy's or Django's."""
-    if type(error).__module__ == "django.db.utils" and error and isinstance(error.__cause__, psycopg.Error):
-        return error.__cause__
-    return (error.orig or error) if isinstance(error, sqlalchemy.exc.StatementError) else error
-
-
-def _is_database_error(error: BaseException) -> bool:
-    return isinstance(error, DATABASE_ERRORS) or _original(error) is not error
-
-
 def as_sqlalchemy(error: psycopg.Error) -> Exception:
     """Wrap a driver error as SQLAlchemy would have."""
     names = (kind.__name__ for kind in type(error).__mro__)
@@ -49,10 +39,10 @@ def unavailable(error: BaseException) -> DatabaseUnavailable:
     return DatabaseUnavailable(str(error) if isinstance(error, DatabaseUnavailable) else f"PostgreSQL: {brief(error)}")
 
 
-def sqlstate(error: BaseException | None) -> str:
+def sqlstate(error: BaseException) -> str:
     """Return the error's SQLSTATE, or an empty string."""
     try:
-        state = getattr(_original(error), "sqlstate", None)
+        state = getattr(unwrap(error), "sqlstate", None)
     except Exception:  # a property of the handler's own class
         return ""
     return state if isinstance(state, str) else ""
@@ -69,7 +59,7 @@ def timed_out(error: BaseException) -> bool:
 
 def is_ledger_outage(error: BaseException) -> bool:
     """Whether a ledger statement failed for a reason other than the event's values, such as a missing table."""
-    return isinstance(_original(error), psycopg.Error) and not sqlstate(error).startswith(_VALUES)
+    return isinstance(unwrap(error), psycopg.Error) and not sqlstate(error).startswith(_VALUES)
 
 
 def ends_session(error: BaseException) -> bool:
@@ -79,7 +69,7 @@ def ends_session(error: BaseException) -> bool:
 
 def is_transient(error: BaseException) -> bool:
     """Whether a handler's error is unrelated to its event, and so does not count as an attempt."""
-    original, state = _original(error), sqlstate(error)
+    original, state = unwrap(error), sqlstate(error)
     if can_rerun(error) or state == LOCK_TIMEOUT or isinstance(error, DatabaseUnavailable):
         return True
     if isinstance(original, psycopg.errors.FeatureNotSupported):
@@ -111,12 +101,12 @@ def clear_tracebacks(error: BaseException) -> None:
 
 def class_name(error: BaseException) -> str:
     """Return the name of the error's class, or of the driver error that it wraps."""
-    return storable(type(_original(error)).__qualname__)
+    return storable(type(unwrap(error)).__qualname__)
 
 
 def brief(error: BaseException) -> str:
     """Describe the error in one line, without passwords, row values or statement parameters."""
-    return storable(f"{type(_original(error)).__name__}: {redact(' '.join(_text(error).split()))[:500]}")
+    return SafeError(error).summary()
 
 
 def location(error: BaseException, module: str) -> str:
@@ -133,58 +123,3 @@ def location(error: BaseException, module: str) -> str:
             if not code.co_filename.startswith("<") and (package == module.partition(".")[0] or not installed):
                 found = storable(f"{PurePath(code.co_filename).name}:{line} in {code.co_name}")
     return found
-
-
-def storable(text: str) -> str:
-    """Escape NUL and lone surrogates, which PostgreSQL cannot store as text."""
-    return text.replace("\x00", "\\x00").encode("utf-8", "backslashreplace").decode()
-
-
-def _text(error: BaseException) -> str:
-    original = _original(error)
-    if isinstance(original, psycopg.Error) and original.sqlstate:
-        if original.sqlstate.startswith("22"):  # data exception: the message quotes the value
-            return f"SQLSTATE {original.sqlstate}"
-        return original.diag.message_primary or f"SQLSTATE {original.sqlstate}"
-    if original is not error and not isinstance(original, psycopg.Error):
-        return "a parameter cannot be sent"  # SQLAlchemy's StatementError; the error in it quotes the value
-    try:
-        text = str(original)
-    except KeyboardInterrupt:
-        raise
-    except BaseException as problem:  # a handler's own class may do anything
-        return f"the error message is unavailable ({type(problem).__name__})"
-    if isinstance(error, sqlalchemy.exc.PendingRollbackError):
-        return text.partition(" Original exception was:")[0]
-    return text
-
-
-def presentable(error: BaseException) -> BaseException:
-    """Return the error in a form that is safe to log: printable, and with no values in chained database errors."""
-    try:
-        str(error).encode()
-        bool(error)  # logging tests its truth value
-        format_exception(error)
-    except KeyboardInterrupt:
-        raise
-    except BaseException:  # lone surrogates, or whatever its class does
-        return RuntimeError(brief(error)).with_traceback(error.__traceback__)
-    if _is_database_error(error):
-        original = _original(error)
-        shown: Exception = RuntimeError(brief(error))
-        if isinstance(original, psycopg.Error):
-            shown = type(original)(_text(error))
-        return shown.with_traceback(error.__traceback__)
-    link, seen = error, {id(error)}
-    while (behind := link.__cause__ or (None if link.__suppress_context__ else link.__context__)) is not None:
-        if id(behind) in seen:
-            break
-        if _is_database_error(behind):
-            try:
-                link.__cause__ = presentable(behind)
-            except Exception:  # frozen dataclasses reject assignment
-                return RuntimeError(brief(error)).with_traceback(error.__traceback__)
-            break
-        link = behind
-        seen.add(id(link))
-    return error

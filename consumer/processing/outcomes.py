@@ -9,9 +9,10 @@ from typing import Final, Literal
 
 from consumer.handlers import Consumer, Order, Registered, Retry
 from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
-from consumer.processing.errors import brief, class_name, location, storable
+from consumer.processing.errors import class_name, location
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
+from outbox.text.exceptions import SafeError, storable
 from outbox.text.redaction import redact
 from outbox.transport import Delivery, Settled
 
@@ -203,7 +204,9 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     attempts = (row.attempts if row else 0) + counted
     tries = (row.tries if row else 0) + 1
     starts = (row.starts if row else item.delivery.count) if failure.cause in CRASH_REASONS else 0
-    text, kind = _error_text(failure.error, item.handler), class_name(failure.error)
+    safe = SafeError(failure.error)
+    text, kind = safe.summary() + _location_suffix(failure.error, item.handler), class_name(failure.error)
+    causes, traceback = safe.causes(), safe.traceback(skip=lambda module: module.startswith("consumer.processing."))
     if size(item.delivery) > MAX_EVENT_BYTES:
         reason = "too_large"
     elif counted and isinstance(failure.error, (Reject, *retry.reject_on)):
@@ -215,10 +218,10 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     else:
         delay = retry.pause_seconds(tries)
         item.next_retry = ScheduledRetry(
-            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text
+            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text, causes, traceback
         )
         return RETRY
-    item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind)
+    item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
     return DEAD
 
 
@@ -233,6 +236,6 @@ def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
     return PARKED
 
 
-def _error_text(error: BaseException, handler: Registered | None) -> str:
+def _location_suffix(error: BaseException, handler: Registered | None) -> str:
     where = location(error, str(getattr(handler.function, "__module__", ""))) if handler else ""
-    return brief(error) + (f" ({where[:_MAX_ERROR_CHARACTERS]})" if where else "")
+    return f" ({where[:_MAX_ERROR_CHARACTERS]})" if where else ""

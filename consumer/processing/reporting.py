@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
-from consumer.processing.errors import brief, presentable
+from consumer.processing.errors import brief
 from consumer.processing.outcomes import (
     CRASH_REASONS,
     DEAD,
@@ -21,6 +21,7 @@ from consumer.processing.outcomes import (
     ProcessingLimits,
 )
 from outbox.telemetry.repeats import RepeatKey, RepeatLimiter
+from outbox.text.exceptions import SafeError
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
 
@@ -109,7 +110,7 @@ class Reporter:
                 "handler failed (%s), retrying in %.1f s: %s %s",
                 counted, retry.seconds, event and event.type, summary,
                 extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": retry.attempts},
-                exc_info=presentable(failure.error) if number == 1 and retry.tries == 1 else None,
+                exc_info=SafeError(failure.error).exception() if number == 1 and retry.tries == 1 else None,
             )  # fmt: skip
 
     def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
@@ -120,7 +121,7 @@ class Reporter:
             "moved to dead_letters (%s): %s, %s %s: %s",
             letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
-            exc_info=presentable(failure.error) if failure and is_first else None,
+            exc_info=SafeError(failure.error).exception() if failure and is_first else None,
         )  # fmt: skip
 
     def _no_handler(self, event_type: str) -> None:
@@ -141,7 +142,7 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
     _log.log(
         level, text + "%s", subject, "" if error is None else f": {brief(error)}",
         extra={"action": action, "event_id": event and str(event.id)},
-        exc_info=None if error is None else presentable(error),
+        exc_info=None if error is None else SafeError(error).exception(),
     )  # fmt: skip
 
 

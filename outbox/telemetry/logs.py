@@ -1,4 +1,4 @@
-"""Logging for both CLIs: one text or JSON line per record on standard error, with passwords redacted."""
+"""Logging for both CLIs: one text or JSON line per record on standard error, without passwords or row values."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from typing import IO, Any, Final, TextIO
 import typer
 
 from outbox.envelope import rfc3339
+from outbox.text.exceptions import SafeError, shorten
 from outbox.text.formatting import plain
 from outbox.text.redaction import redact
 
@@ -38,8 +39,8 @@ class LogFormat(enum.StrEnum):
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-#: Characters kept at each end of a traceback. An error may quote an entire payload on every attempt.
-_RETAINED_CHARACTERS: Final = 10_000
+#: Characters kept of a record. An error may quote an entire payload on every attempt.
+_MAX_CHARACTERS: Final = 20_000
 
 
 class PlainFormatter(logging.Formatter):
@@ -49,7 +50,8 @@ class PlainFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        return "\n  ".join(map(plain, _truncate(redact(super().format(record))).split("\n")))
+        text = redact(super().format(_without_row_values(record)))
+        return "\n  ".join(map(plain, shorten(text, _MAX_CHARACTERS).split("\n")))
 
 
 class TextFormatter(PlainFormatter):
@@ -68,6 +70,7 @@ class JsonFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
+        record = _without_row_values(record)
         line: dict[str, Any] = {
             "time": rfc3339(datetime.fromtimestamp(record.created, UTC)),
             "level": record.levelname,
@@ -81,18 +84,21 @@ class JsonFormatter(logging.Formatter):
             **{name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES | line.keys()},
         }
         if record.exc_info:
-            line["exception"] = _truncate(redact(self.formatException(record.exc_info)))
+            line["exception"] = shorten(redact(self.formatException(record.exc_info)), _MAX_CHARACTERS)
         if record.stack_info:
             line["stack"] = self.formatStack(record.stack_info)
         return json.dumps(_to_json(line), ensure_ascii=False)
 
 
-def _truncate(text: str) -> str:
-    """Cut the middle out of a long text. Redact first, or part of a password could remain."""
-    omitted = len(text) - 2 * _RETAINED_CHARACTERS
-    if omitted <= 0:
-        return text
-    return f"{text[:_RETAINED_CHARACTERS]}\n[{omitted:,} characters omitted]\n{text[-_RETAINED_CHARACTERS:]}"
+def _without_row_values(record: logging.LogRecord) -> logging.LogRecord:
+    """Return the record, or a copy without its exception's row values. Applications log exceptions too."""
+    if not record.exc_info or (error := record.exc_info[1]) is None:
+        return record
+    safe = SafeError(error)
+    if (shown := safe.exception()) is error:
+        return record
+    changes = {"msg": safe.filter(record.getMessage()), "args": None, "exc_text": None}
+    return logging.makeLogRecord(vars(record) | changes | {"exc_info": (type(shown), shown, shown.__traceback__)})
 
 
 def _to_json(value: object) -> object:
@@ -205,7 +211,8 @@ def print_exception(error: BaseException, heading: str = "") -> None:
     if _is_json():
         _log.critical("%s", heading or "uncaught exception", exc_info=error, extra={"action": "crashed"})
     else:
-        sys.stderr.write(redact((heading and f"{heading}:\n") + "".join(traceback.format_exception(error))))
+        lines = traceback.format_exception(SafeError(error).exception())
+        sys.stderr.write(redact((heading and f"{heading}:\n") + "".join(lines)))
 
 
 def _is_json() -> bool:

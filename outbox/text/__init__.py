@@ -2,4 +2,5 @@
 
 * `counts`, `formatting`: counts, durations, errors and untrusted text.
 * `redaction`: removes passwords.
+* `exceptions`, `row_values`: describe an exception and its causes without row values.
 """

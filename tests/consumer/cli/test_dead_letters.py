@@ -56,6 +56,7 @@ def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
         "stream": "payments:1",
         "stream_id": "",
         "cut": False,
+        "causes": [],
     }
     assert f"{first}  failed  payments credited  key A  version 7  {event}  8 attempts  ValueError  " in lines[0]
     assert lines[2].split("  ")[-1].endswith("to 2026-01-31T09:00:00Z")
@@ -192,3 +193,13 @@ def test_export_writes_all_fields_to_a_private_file(cli: DeadLetterCommands, tmp
     failed = cli.run("dead", "export", NAME, "--output", str(tmp_path / "half.jsonl"))
     assert isinstance(failed.exception, TypeError)
     assert not (tmp_path / "half.jsonl").exists()
+
+
+def test_show_includes_causes_and_traceback(cli: DeadLetterCommands) -> None:
+    causes, traceback = ["KeyError: \x1b[2J"], "Traceback:\n  in price\x1b[2J"
+    number = str(cli.add_dead_letter(uuid.uuid4(), causes=causes, traceback=traceback))
+    [record], shown = cli.json("dead", "show", NAME, number), cli.output("dead", "show", NAME, number)
+    assert (record["causes"], record["traceback"]) == (causes, traceback)
+    assert "KeyError" in shown
+    assert "\n      in price" in shown
+    assert "\x1b" not in shown
