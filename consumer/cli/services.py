@@ -78,7 +78,7 @@ def run(
         else WorkerPool(consumer, settings, allocate_states(settings.threads), observer=metrics)
     )
     with (
-        monitored(settings, Health(worker.pulses, settings.standstill_seconds), metrics),
+        monitored(settings, Health(worker.pulses, settings.standstill_seconds, settings.prefix), metrics),
         draining(worker, settings.drain_seconds) as stop,
         service_lifecycle(stop, lambda: examine(consumer, settings), strict=settings.strict),
     ):

@@ -172,7 +172,7 @@ class Supervisor:
         settings = self._settings
         assert settings.http_port is not None
         states = [state for slot in self._slots for state in slot.states]
-        health = Health(heartbeats(states), settings.standstill_seconds)
+        health = Health(heartbeats(states), settings.standstill_seconds, settings.prefix)
         if self._metrics and self._forwarder:
             receiving = threading.Thread(target=self._forwarder.receive, args=(self._metrics,), name="measurements")
             receiving.daemon = True

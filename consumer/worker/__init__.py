@@ -5,6 +5,7 @@
 - `fetcher`: alternates between `reader` (with `prefetch`), `reclaim` and `retries`, subject to `limits`.
 - `held`, `claims`: ownership, renewal, acknowledgement and release of deliveries.
 - `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
+- `slow_handlers`: logs handler calls that approach the liveness limit.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
 - `maintenance`: ledger partitions, retention and stream cleanup.
 """

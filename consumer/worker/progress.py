@@ -10,14 +10,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.slow_handlers import HandlerCall, SlowHandlerLog
 from outbox.telemetry import Applied, Durations, Outcomes
 from outbox.transport import Delivery
 
 _log = logging.getLogger("consumer.worker")
-
-
-#: Time after a handler's ``timeout_seconds`` before it counts as stalled.
-_INTERRUPTED_SECONDS = 5.0
 
 
 class ProgressReporter:
@@ -27,6 +24,7 @@ class ProgressReporter:
         self._consumer, self._state = context.consumer, context.state
         self._observe, self._observed = context.observe, context.observed
         self._sizer, self._shared = sizer, shared
+        self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds)
         self._has_applied = False  # since startup
 
     def handler_running(self, items: Sequence[Item]) -> None:
@@ -35,12 +33,12 @@ class ProgressReporter:
             self._state.running([item.delivery for item in items])
         self._sizer.handler_started(items)
         if items and (event := items[0].event) and (handler := items[0].handler):
-            limit = handler.timeout_seconds
-            self._state.heartbeat.enter_operation(
-                f"the handler of {event.type}", limit + _INTERRUPTED_SECONDS if limit else 0.0
-            )
+            call = HandlerCall(handler, event, len(items), time.monotonic())
+            self._state.heartbeat.enter_operation(str(call), call.grace_seconds)
+            self._slow_handlers.track(call)
         else:
             self._state.heartbeat.exit_operation()
+            self._slow_handlers.track(None)
 
     def transaction_finished(self) -> None:
         """Record progress after each transaction."""

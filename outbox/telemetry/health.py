@@ -12,7 +12,7 @@ from __future__ import annotations
 import struct
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from outbox.errors import StaleRelay, TransportError
@@ -38,12 +38,14 @@ class LoopHealth:
             if stalled.
         seconds: Time since the last progress.
         why: The reason for waiting, or the current operation. May be empty.
+        hint: For a stalled loop, the setting that applies. Otherwise empty.
     """
 
     name: str
     status: LoopStatus
     seconds: float
     why: str
+    hint: str = ""
 
 
 class Heartbeat:
@@ -106,7 +108,7 @@ class Heartbeat:
             return LoopHealth(name, "waits", seconds, "shutting down")
         operation = self._read(_OPERATION)
         activity = f"in {operation} for {now - self._timestamp(_OPERATION_START):.0f} s" if operation else ""
-        last_heartbeat = max(progress, self._timestamp(_LAST_FAILURE))
+        last_heartbeat = max(progress, self._timestamp(_LAST_FAILURE), self._timestamp(_OPERATION_START))
         if now > max(last_heartbeat + standstill_seconds, self._timestamp(_OPERATION_DEADLINE)):
             return LoopHealth(
                 name, "stands still", seconds, activity or waiting_for or "waiting for a server response or a lock"
@@ -132,14 +134,20 @@ class Health:
     Args:
         heartbeats: Heartbeats by loop name.
         standstill_seconds: Time without a heartbeat after which a loop is stalled.
+        prefix: The prefix of the command's environment variables.
     """
 
-    def __init__(self, heartbeats: Mapping[str, Heartbeat], standstill_seconds: float) -> None:
+    def __init__(self, heartbeats: Mapping[str, Heartbeat], standstill_seconds: float, prefix: str = "OUTBOX_") -> None:
         self._heartbeats, self._standstill_seconds = heartbeats, standstill_seconds
+        self._hint = (
+            f"no progress within {prefix}STANDSTILL_SECONDS ({standstill_seconds:g} s) or the operation's own timeout; "
+            "check the log, and raise the limit if this duration is expected"
+        )
 
     def loops(self) -> list[LoopHealth]:
         """Return the current health of each loop."""
-        return [heartbeat.check(name, self._standstill_seconds) for name, heartbeat in self._heartbeats.items()]
+        loops = (heartbeat.check(name, self._standstill_seconds) for name, heartbeat in self._heartbeats.items())
+        return [replace(loop, hint=self._hint) if loop.status == "stands still" else loop for loop in loops]
 
 
 def outage_reason(error: BaseException) -> str:

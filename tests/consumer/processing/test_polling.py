@@ -130,7 +130,7 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
 
     def slow(event: Envelope, session: Any) -> None:
         loop = worker.pulses["worker-0"].check("worker-0", 30)
-        assert loop.why == "in the handler of bad for 0 s"
+        assert str(event.id) in loop.why
         seen.append(time.monotonic() - loop.seconds)
         raise RuntimeError
 

@@ -1,0 +1,112 @@
+"""Log handler calls that approach the liveness limit, while they are still running."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from dataclasses import dataclass
+
+from consumer.handlers import Registered
+from outbox.envelope import Envelope
+
+_log = logging.getLogger("consumer.worker")
+
+#: Time after a handler's ``timeout_seconds`` before it counts as stalled.
+_INTERRUPTED_SECONDS = 5.0
+_MAX_POLL_SECONDS = 1.0
+
+
+@dataclass(slots=True)
+class HandlerCall:
+    """A running handler call.
+
+    Attributes:
+        event: The first of the call's `events`.
+        started: By `time.monotonic`.
+        reported_seconds: Its duration when it was last logged.
+    """
+
+    handler: Registered
+    event: Envelope
+    events: int
+    started: float
+    reported_seconds: float = 0.0
+
+    @property
+    def function(self) -> str:
+        """The handler's name."""
+        function = getattr(self.handler.function, "func", self.handler.function)  # unwraps functools.partial
+        return str(getattr(function, "__qualname__", type(function).__qualname__))
+
+    @property
+    def grace_seconds(self) -> float:
+        """How long ``timeout_seconds`` keeps the call from counting as stalled; 0 if it is not set."""
+        timeout = self.handler.timeout_seconds
+        return timeout + _INTERRUPTED_SECONDS if timeout else 0.0
+
+    def __str__(self) -> str:
+        more = f" and {self.events - 1} more" if self.events > 1 else ""
+        return f"the handler of {self.event.type} ({self.function}, event {self.event.id}{more})"
+
+
+class SlowHandlerLog:
+    """Logs a call at half of its liveness limit, and again each time its duration doubles.
+
+    A thread polls the current call, so that a fast call costs no wake-up. The thread exits when the worker is idle.
+    """
+
+    def __init__(self, consumer: str, standstill_seconds: float) -> None:
+        self._consumer, self._standstill_seconds = consumer, standstill_seconds
+        self._lock = threading.Lock()
+        self._call: HandlerCall | None = None
+        self._polling = False
+
+    def track(self, call: HandlerCall | None) -> None:
+        """Record the start of a call, or its end if `call` is None."""
+        with self._lock:
+            previous, self._call = self._call, call
+            if call and not self._polling:
+                self._start_polling()
+        # Also covers a call that held the GIL, and so kept the thread from logging it.
+        if previous and (seconds := time.monotonic() - previous.started) >= self._limit(previous) / 2:
+            level = logging.INFO if previous.reported_seconds else logging.WARNING
+            self._report(level, "handler_slow_ended", "ended after", previous, seconds)
+
+    def _start_polling(self) -> None:
+        try:
+            threading.Thread(target=self._poll, name="slow-handlers", daemon=True).start()
+        except RuntimeError:  # the thread limit must not fail the event; the next call tries again
+            return
+        self._polling = True
+
+    def _poll(self) -> None:
+        while True:
+            time.sleep(min(_MAX_POLL_SECONDS, self._standstill_seconds / 10))
+            with self._lock:
+                if (call := self._call) is None:
+                    self._polling = False
+                    return
+            seconds, limit = time.monotonic() - call.started, self._limit(call)
+            reported = call.reported_seconds
+            if seconds >= (2 * reported if reported >= limit else limit if reported else limit / 2):
+                call.reported_seconds = seconds
+                self._report(logging.WARNING, "handler_slow", "is still running after", call, seconds)
+
+    def _limit(self, call: HandlerCall) -> float:
+        return max(self._standstill_seconds, call.grace_seconds)
+
+    def _report(self, level: int, action: str, state: str, call: HandlerCall, seconds: float) -> None:
+        limit = self._limit(call)
+        if limit > self._standstill_seconds:
+            setting, remedy = f"its timeout_seconds plus {_INTERRUPTED_SECONDS:g} s", "raise its timeout_seconds"
+        else:
+            setting, remedy = "CONSUMER_STANDSTILL_SECONDS", "raise that setting or give it a longer timeout_seconds"
+        _log.log(
+            level, "consumer %s: %s %s %.1f s; /livez fails while a call exceeds %g s (%s); if this duration is "
+            "expected, %s", self._consumer, call, state, seconds, limit, setting, remedy,
+            extra={
+                "action": action, "consumer": self._consumer, "handler": call.function, "event_type": call.event.type,
+                "event_id": str(call.event.id), "seconds": round(seconds, 1), "limit_seconds": limit,
+            },
+        )  # fmt: skip

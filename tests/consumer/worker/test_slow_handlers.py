@@ -1,0 +1,69 @@
+"""A slow handler is logged while it runs, and the health check names it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from consumer import Consumer, Envelope
+from consumer.worker import Worker
+from outbox.telemetry.health import Health
+from outbox.transport import MemoryTransport
+from tests.support.waiting import eventually
+from tests.support.wallet import TOPIC, Database, entry
+
+
+def slow_records(caplog: pytest.LogCaptureFixture) -> list[Any]:
+    return [record for record in caplog.records if getattr(record, "action", "").startswith("handler_slow")]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_slow_handler_is_logged_while_it_runs(
+    asynchronous: bool, database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    loops = []
+
+    def wait_until_stalled(event: Envelope, session: Any) -> None:
+        eventually(lambda: any(record.seconds > 0.4 for record in slow_records(caplog)))
+        loops.extend(Health(worker.pulses, 0.4, "CONSUMER_").loops())
+
+    async def await_until_stalled(event: Envelope, session: Any) -> None:
+        await asyncio.to_thread(wait_until_stalled, event, session)
+
+    app, transport, fields = Consumer("wallet", topics=[TOPIC]), MemoryTransport(), entry("slow")
+    handler: Any = await_until_stalled if asynchronous else wait_until_stalled
+    app.on("slow")(handler)
+    transport.add(TOPIC, fields)
+    worker = start(app, transport, standstill_seconds=0.4)
+    worker.pulses["worker-0"].start()
+    assert worker.run_once() == {"applied": 1}
+    records, event_id = slow_records(caplog), fields[b"id"].decode()
+    assert (records[0].action, records[-1].action) == ("handler_slow", "handler_slow_ended")
+    for record in records:
+        assert (record.consumer, record.handler) == ("wallet", handler.__qualname__)
+        assert (record.event_type, record.event_id, record.limit_seconds) == ("slow", event_id, 0.4)
+        assert "CONSUMER_STANDSTILL_SECONDS" in record.getMessage()
+    [loop] = loops
+    assert loop.status == "stands still"
+    assert event_id in loop.why
+    assert "CONSUMER_STANDSTILL_SECONDS" in loop.hint
+
+
+def test_a_longer_timeout_raises_the_limit(
+    database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture
+) -> None:
+    app, transport = Consumer("wallet", topics=[TOPIC]), MemoryTransport()
+
+    @app.on("slow", timeout_seconds=600)
+    def outlast_the_setting(event: Envelope, session: Any) -> None:
+        eventually(lambda: worker.pulses["worker-0"].check("worker-0", 0.02).seconds > 0.1)
+
+    transport.add(TOPIC, entry("slow"))
+    worker = start(app, transport, standstill_seconds=0.02)
+    worker.pulses["worker-0"].start()
+    assert worker.run_once() == {"applied": 1}
+    assert slow_records(caplog) == []
