@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from outbox.postgres import schema as schemas
+from pytest_outbox import missing
 from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
@@ -28,7 +29,7 @@ def release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     packages = ("outbox", "consumer", "migrations")
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this clone does not have commit {commit}")
+        missing(f"this clone does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
 
