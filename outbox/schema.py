@@ -2,6 +2,5 @@
 
 from outbox.postgres.connections import engine
 from outbox.postgres.schema import Branch, include_object, migration_lock, upgrade
-from outbox.postgres.schema import is_compatible as serves
 
-__all__ = ["Branch", "engine", "include_object", "migration_lock", "serves", "upgrade"]
+__all__ = ["Branch", "engine", "include_object", "migration_lock", "upgrade"]
