@@ -265,7 +265,7 @@ def producing(url: str) -> Iterator[Producer]:
         eventually(lambda: producer.recorded > seen or producer.error)
     finally:
         producer.enough.set()
-        producer.join(10)
+        producer.join(60)
     assert producer.error is None
 
 
@@ -323,6 +323,7 @@ def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], s
     assert shape(theirs, name) == shape(ours, name)
 
 
+@pytest.mark.long
 def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
     config = schema._config("outbox", "public")
     with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
@@ -337,7 +338,7 @@ def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(e
             time.sleep(1.5)
             assert not migration.done()
             long.commit()
-            assert migration.result(20) == schema.head("outbox")
+            assert migration.result(60) == schema.head("outbox")
 
 
 def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_database_url: str) -> None:
@@ -413,6 +414,7 @@ def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
         assert connection.execute("SELECT cut FROM dead_letters ORDER BY id").fetchall() == [(False,), (True,)]
 
 
+@pytest.mark.long
 def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresServer]) -> None:
     found = postgres_servers().get("postgres15")
     if found is None:

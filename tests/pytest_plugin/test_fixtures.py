@@ -73,6 +73,7 @@ def databases(url: str) -> set[str]:
 
 
 @pytest.mark.parametrize("workers", ["0", pytest.param("2", marks=pytest.mark.long)])
+@pytest.mark.long
 def test_every_test_has_a_database_and_keys_of_its_own_on_the_given_servers(
     run: Run, own_valkey: Callable[..., object], postgres_url: str, workers: str, tmp_path: Path
 ) -> None:

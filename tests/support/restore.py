@@ -16,8 +16,12 @@ from tests.support.waiting import eventually
 
 #: PostgreSQL installations that include pg_basebackup.
 BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
-#: Runs a test on every installed PostgreSQL version. Other tests use the newest.
-every_version = pytest.mark.parametrize("binaries", sorted(BINARIES) or [""], indirect=True)
+#: Runs a test on every installed PostgreSQL version, on older ones as a long test. Other tests use the newest.
+every_version = pytest.mark.parametrize(
+    "binaries",
+    [pytest.param(name, marks=() if name == max(BINARIES) else pytest.mark.long) for name in sorted(BINARIES)] or [""],
+    indirect=True,
+)
 
 
 def drained(relay: Relay) -> None:

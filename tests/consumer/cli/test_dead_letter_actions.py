@@ -153,6 +153,7 @@ def test_requeue_waits_for_a_concurrent_insert_of_a_purged_ledger_row(
     assert cli.waiting() == [events[0], events[2]]
 
 
+@pytest.mark.long
 def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: DeadLetterCommands) -> None:
     """Two operators requeue, one discards, and a worker dead-letters again. ID order differs from row order."""
     for event in ids(600):

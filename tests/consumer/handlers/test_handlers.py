@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +15,7 @@ from consumer import Consumer, Order
 from consumer.cli import load
 from consumer.handlers import Registered
 from outbox.errors import SettingsError
+from tests.support import forkserver
 from tests.support.paths import ROOT
 
 
@@ -366,7 +366,7 @@ def test_load_names_the_file_that_it_found(project: Path) -> None:
 def test_command_reports_module_errors(files: dict[str, str], expected_text: str, shows: str, tmp_path: Path) -> None:
     for name, code in files.items():
         (tmp_path / name).write_text(code)
-    done = subprocess.run(
+    done = forkserver.run(
         [sys.executable, "-m", "consumer", "run", "shop_d:wallet"],
         cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
     )  # fmt: skip

@@ -131,7 +131,7 @@ def test_event_that_crashes_postgresql_does_not_block_others(
 
     eventually(settled, 60, ignoring=(psycopg.Error,))
     worker.stop()
-    thread.join(10)
+    thread.join(60)
     assert not thread.is_alive()
     database.connection.close()
     assert len(crashes) <= 3

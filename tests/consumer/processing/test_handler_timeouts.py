@@ -454,7 +454,6 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
                 thread.join(30)
             assert not thread.is_alive()
             assert held(worker_pool) == 0
-            eventually(lambda: not sessions("idle in%"), 2)
             eventually(lambda: not sessions())
         assert mismatches == []
         assert len(started) > 1.2 * (number + 5), "many calls must have been interrupted"

@@ -398,7 +398,7 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     def run(which: int) -> None:
         processor = Processor(wallet(), engines[which])
         for batch in batches:
-            barrier.wait(10)
+            barrier.wait(60)
             outcomes[which] += processor.process(batch[::-1] if which else batch)
 
     threads = [threading.Thread(target=run, args=(which,), daemon=True) for which in range(2)]

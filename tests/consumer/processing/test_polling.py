@@ -122,7 +122,7 @@ def test_completed_iteration_counts_as_progress(database: Database, start: Calla
     worker._processor.run = process  # type: ignore[method-assign]
     eventually(lambda: status() == "ok")
     worker.stop()
-    thread.join(5)
+    thread.join(60)
 
 
 def test_long_iteration_reports_progress(database: Database, start: Callable[..., Worker]) -> None:

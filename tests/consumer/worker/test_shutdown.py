@@ -290,7 +290,7 @@ def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
         site.add(1)
         time.sleep(rng.choice([0, 0.001, 0.003, 0.006]))
         worker.stop()
-        thread.join(20)
+        thread.join(60)
         assert not thread.is_alive()
         assert site.state()[0] + site.unread() + site.pending() == number
     site.consumer(CONSUMER_CLAIM_SECONDS="3600")

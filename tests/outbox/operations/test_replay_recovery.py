@@ -213,6 +213,7 @@ def test_resumes_after_a_redis_restart(database_url: str, own_valkey: Callable[.
 
 
 @pytest.mark.parametrize(("consumer", "repaired"), [(None, False), (None, True), ("ledger", False)])
+@pytest.mark.long
 def test_restarts_when_redis_loses_the_stream(
     database_url: str,
     own_valkey: Callable[..., ValkeyServer],

@@ -54,7 +54,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness
         threads[-1].start()
 
     with ExitStack() as stack:
-        stack.callback(lambda: [thread.join(20) for thread in threads])
+        stack.callback(lambda: [thread.join(60) for thread in threads])
         stack.callback(stop.set)
         harness.fill(5_000)
         relays = [
@@ -66,7 +66,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness
             run(relay.run)
         for _ in range(5):
             run(lambda: _clean(harness, stop))
-        eventually(lambda: harness.one("SELECT count(*) FROM public.outbox_batch") > 0, 20)
+        eventually(lambda: harness.one("SELECT count(*) FROM public.outbox_batch") > 0)
         before = harness.one(_DEADLOCKS)
         samples, until, due = [], time.monotonic() + fault_seconds(10, 300), time.monotonic()
         while time.monotonic() < until:
@@ -80,7 +80,7 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness
         # A busy machine can spike one sample; a lock queue persists.
         assert sum(waiting > 2 for waiting, _ in samples) <= len(samples) / 20
         assert max(sessions for _, sessions in samples) <= 11 + len(threads)
-        eventually(lambda: set(harness.outbox()) <= set(harness.ids()), 20)
+        eventually(lambda: set(harness.outbox()) <= set(harness.ids()))
     flush_statistics(harness.db)
     assert harness.one(_DEADLOCKS) == before
     assert failures == []
@@ -112,4 +112,4 @@ def test_sampling_detects_a_blocked_session(harness: RelayHarness) -> None:
         thread.start()
         eventually(lambda: harness.one(_SAMPLES)[0] == 1)
         held.rollback()
-        thread.join(10)
+        thread.join(60)

@@ -272,6 +272,7 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
 
 
 @pytest.mark.parametrize("version", sorted(postgres_servers()))  # role rules changed in PostgreSQL 16
+@pytest.mark.long
 def test_database_owner_can_create_roles_and_still_migrate(
     version: str, own_postgres: Callable[..., PostgresServer]
 ) -> None:

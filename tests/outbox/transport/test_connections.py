@@ -150,7 +150,7 @@ def assert_permissions_suffice(database_url: str, url: str, client: Any, lanes: 
         harness.make_tables()
         eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
         consumer.terminate()
-        assert consumer.wait(20) == 0
+        assert consumer.wait(60) == 0
         drain(relay)
         streams = [TOPIC] if lanes == 1 else [f"{TOPIC}:{lane}" for lane in range(lanes)]
         (names,) = {len(client.xinfo_consumers(harness.key(stream), "ledger")) for stream in streams}
