@@ -77,6 +77,14 @@ groups:
           summary: "Consumer {{ $labels.consumer }} is paused"
           description: "{{ if eq $labels.reason `dead_letters` }}Processing is paused because too many events were dead-lettered recently.{{ else }}Reading is paused because too many events are awaiting a retry.{{ end }}"
 
+      - alert: OutboxConsumerGap
+        expr: max by (consumer, condition) (outbox_consumer_gaps{condition!="backfilling"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} may be missing events"
+          description: "Condition: {{ $labels.condition }}. Run: consumer gaps list {{ $labels.consumer }}"
+
       - alert: OutboxDeadLetters
         expr: max by (consumer, topic) (outbox_dead_letters) > 0
         labels: {severity: warning}

@@ -16,11 +16,14 @@ tests:
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '0 0.2 0 0x60'}
       - {series: 'outbox_dead_letters{consumer="wallet", topic="payments"}', values: '0x60'}
       - {series: 'outbox_consumer_paused{consumer="wallet", reason="waiting"}', values: '0x60'}
+      - {series: 'outbox_consumer_gaps{consumer="wallet", condition="backfilling"}', values: '1x60'}
+      - {series: 'outbox_consumer_gaps{consumer="wallet", condition="stalled"}', values: '0x60'}
       - {series: 'outbox_queue_jobs{queue="mail", status="orphaned"}', values: '0 1 0 0x60'}
       - {series: 'outbox_redis_memory_ratio', values: '0.3x60'}
       - {series: 'outbox_oldest_transaction_seconds', values: '1x60'}
     alert_rule_test:
       - {eval_time: 1h, alertname: OutboxEventsLost}
+      - {eval_time: 1h, alertname: OutboxConsumerGap}
       - {eval_time: 1h, alertname: OutboxServerAway}
       - {eval_time: 1h, alertname: OutboxRelayMissing}
       - {eval_time: 1h, alertname: OutboxLoopStandsStill}
@@ -100,7 +103,15 @@ tests:
       - {series: 'outbox_redis_memory_ratio', values: '0.75x20'}
       - {series: 'outbox_oldest_transaction_seconds', values: '7200x20'}
       - {series: 'outbox_relay_lost_events_total{stream="payments"}', values: '2x20'}
+      - {series: 'outbox_consumer_gaps{consumer="wallet", condition="expired"}', values: '1x20'}
     alert_rule_test:
+      - eval_time: 15m
+        alertname: OutboxConsumerGap
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: wallet, condition: expired}
+            exp_annotations:
+              summary: "Consumer wallet may be missing events"
+              description: "Condition: expired. Run: consumer gaps list wallet"
       - eval_time: 15m
         alertname: OutboxServerAway
         exp_alerts:

@@ -47,6 +47,7 @@ REASONS = (
     "payload",
     "process_died",
     "rejected",
+    "restored",
     "too_large",
     "undecodable",
 )

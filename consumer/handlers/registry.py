@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.payloads import Payload
@@ -51,9 +51,11 @@ class Consumer:
     The name identifies the Redis consumer group and the consumer's ledger rows.
 
     Args:
-        name: Up to 100 letters, digits and ``._/-``. Renaming creates a new consumer that starts from the beginning.
+        name: Up to 100 letters, digits and ``._/-``. Renaming creates a new consumer.
         topics: The topics to read.
         queues: The queues to read, instead of topics. A queue has one consumer.
+        start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
+            outbox retains. By default it begins with the events still in Redis, and reports any that it skipped.
         retry: The default retry policy for its handlers.
         session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
             Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
@@ -62,7 +64,7 @@ class Consumer:
         topics: The topic names. Queues appear with their prefix (``queue/mail``).
 
     Raises:
-        SettingsError: The name, a topic or a queue is invalid, or both topics and queues are given.
+        SettingsError: The name, a topic, a queue or `start` is invalid, or both topics and queues are given.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class Consumer:
         *,
         topics: Iterable[str] = (),
         queues: Iterable[str] = (),
+        start: Literal["earliest"] | None = None,
         retry: Retry | None = None,
         session_factory: Callable[..., Any] | None = None,
     ) -> None:
@@ -96,6 +99,11 @@ class Consumer:
             raise SettingsError(f"consumer {name}: needs at least one topic or queue")
         if not queues and any(map(is_queue, self.topics)):
             raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
+        if start not in (None, "earliest"):
+            raise SettingsError(f'start: must be "earliest" or None, is {start!r}')
+        if start and queues:
+            raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
+        self.start = start
         self.retry = self._check_retry(retry) or Retry()
         self.session_config = SessionConfig.from_factory(session_factory)
         self._handlers: dict[str, Registered] = {}

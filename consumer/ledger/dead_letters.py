@@ -28,6 +28,8 @@ TRUNCATED_BYTES = 1 << 20
 _TRUNCATED_FIELDS = 512
 #: Decodable events up to this size are stored in full, so that they can be requeued.
 MAX_EVENT_BYTES = 256 << 20
+#: The reason for a finished job that a restored database has no record of.
+RESTORED = "restored"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,12 +102,12 @@ class DeadLetters(ConsumerQueries):
             )
 
     def count_recent(self, connection: Connection, seconds: float, limit: int) -> int:
-        """Count the dead letters of the last `seconds`, up to `limit`. Scans dead_letters_time."""
+        """Count the dead letters of the last `seconds`, except RESTORED, up to `limit`. Scans dead_letters_time."""
         statement = """
             SELECT count(*) FROM (
                 SELECT FROM {dead_letters}
-                WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) LIMIT %s
+                WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> %s LIMIT %s
             ) AS recent
         """
-        row = self._run(connection, statement, (self.consumer, seconds, limit)).fetchone()
+        row = self._run(connection, statement, (self.consumer, seconds, RESTORED, limit)).fetchone()
         return int(row[0]) if row else 0

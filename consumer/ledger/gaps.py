@@ -2,21 +2,64 @@
 
 Invariants:
 
-* A stream has at most one pending gap per consumer. Reopening it changes `request`, so that a backfill of the earlier
-  range cannot close it.
+* A stream has at most one gap per consumer and state: ``pending`` is being backfilled, ``skipped`` predates the
+  consumer's first start, and ``expired`` is beyond the outbox's retention.
+* Every change of a gap's range replaces `request` and is conditional on its old value. A reply from the relay therefore
+  takes effect at most once, and never on a gap that was reopened since.
 """
 
 from __future__ import annotations
 
+import uuid
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Literal
 
-from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify, uuid_array
 
 Cause = Literal["restored", "unverified", "late"]
+State = Literal["pending", "skipped", "expired"]
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """A row of ``consumer_gaps``; see `consumer.tables`.
+
+    Attributes:
+        idle_seconds: Time since the backfill advanced. None if no relay is known to publish to the stream.
+    """
+
+    consumer: str
+    stream: str
+    state: State
+    cause: Cause
+    after: str | None
+    through: int | None
+    remainder: int
+    request: uuid.UUID
+    events: int | None
+    sample: list[uuid.UUID]
+    retained_since: datetime | None
+    opened_at: datetime
+    idle_seconds: float | None
+
+
+def list_gaps(connection: Connection, schema: str, consumer: str | None = None) -> list[Gap]:
+    """Return the gaps of one consumer, or of all. Scans the table, which is usually empty."""
+    statement = """
+        SELECT consumer, stream, state, cause, after, through, remainder, request, events, sample, retained_since,
+               opened_at, extract(epoch FROM clock_timestamp() - progress_at)::float8
+        FROM {consumer_gaps} WHERE consumer = coalesce(%s, consumer) ORDER BY consumer, stream, state
+    """
+    return [Gap(*row) for row in execute(connection, qualify(schema, statement), (consumer,), binary=True)]
 
 
 class Gaps(ConsumerQueries):
-    """The gaps of one consumer. Every statement uses consumer_gaps_pkey."""
+    """The gaps of one consumer. Every statement uses a primary key."""
+
+    def all(self, connection: Connection) -> list[Gap]:
+        return list_gaps(connection, self.schema, self.consumer)
 
     def open(self, connection: Connection, stream: str, after: str | None, cause: Cause) -> None:
         """Open a pending gap, or merge with the existing one and restart its backfill.
@@ -27,13 +70,80 @@ class Gaps(ConsumerQueries):
             after: ``acked/basis`` (see `GroupState`) of the batch through which this database is complete, or None.
         """
         statement = """
-            INSERT INTO {consumer_gaps} AS g (consumer, stream, state, cause, after) VALUES (%s, %s, 'pending', %s, %s)
+            INSERT INTO {consumer_gaps} AS g (consumer, stream, state, cause, after, progress_at)
+            VALUES (%(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
+                    CASE WHEN %(cause)s = 'restored' THEN now() END)
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
                              WHEN split_part(excluded.after, '/', 1)::numeric < split_part(g.after, '/', 1)::numeric
                              THEN excluded.after ELSE g.after END,
                 cause = CASE WHEN g.cause = 'restored' OR excluded.cause = 'unverified' THEN g.cause
                              ELSE excluded.cause END,
-                request = excluded.request, events = NULL
+                request = excluded.request, through = NULL, events = NULL, sample = DEFAULT,
+                progress_at = coalesce(excluded.progress_at, g.progress_at)
         """
-        self._run(connection, statement, (self.consumer, stream, cause, after))
+        self._run(connection, statement, {"consumer": self.consumer, "stream": stream, "after": after, "cause": cause})
+
+    def new_topics(self, connection: Connection, topics: Sequence[str]) -> list[str]:
+        """Return the topics for which `Retention.register` has not run."""
+        statement = """
+            SELECT unnest(%s::text[]) EXCEPT SELECT topic FROM {consumer_retention} WHERE consumer = %s ORDER BY 1
+        """
+        return [topic for (topic,) in self._run(connection, statement, (list(topics), self.consumer))]
+
+    def skip(self, connection: Connection, stream: str, through: int | None, remainder: int) -> None:
+        """Record where a new consumer begins to read, unless another worker already has."""
+        statement = """
+            INSERT INTO {consumer_gaps} (consumer, stream, state, cause, through, remainder)
+            VALUES (%s, %s, 'skipped', 'late', %s, %s) ON CONFLICT DO NOTHING
+        """
+        self._run(connection, statement, (self.consumer, stream, through, remainder))
+
+    def expire(self, connection: Connection, gap: Gap, retained_since: int | None) -> None:
+        """Record that part of a gap is beyond retention. `retained_since` is in Unix seconds."""
+        statement = """
+            INSERT INTO {consumer_gaps} (consumer, stream, state, cause, after, retained_since)
+            VALUES (%s, %s, 'expired', 'restored', %s, to_timestamp(%s))
+            ON CONFLICT (consumer, stream, state) DO UPDATE SET retained_since = excluded.retained_since
+        """
+        self._run(connection, statement, (self.consumer, gap.stream, gap.after, retained_since))
+
+    def update(self, connection: Connection, gap: Gap, *, progress: bool) -> bool:
+        """Store a gap's cause, range, count and sample under a new request. Return False if its request is outdated."""
+        statement = """
+            UPDATE {consumer_gaps}
+            SET cause = %s, after = %s, through = %s, events = %s, sample = %s::uuid[], request = DEFAULT,
+                progress_at = CASE WHEN %s THEN clock_timestamp() ELSE progress_at END
+            WHERE consumer = %s AND stream = %s AND request = %s
+        """
+        values = gap.cause, gap.after, gap.through, gap.events, uuid_array(gap.sample), progress
+        return bool(self._run(connection, statement, (*values, self.consumer, gap.stream, gap.request)).rowcount)
+
+    def start_clock(self, connection: Connection, gap: Gap) -> None:
+        """Begin to measure `Gap.idle_seconds`, unless that has begun."""
+        if gap.idle_seconds is not None:
+            return
+        statement = """
+            UPDATE {consumer_gaps} SET progress_at = clock_timestamp()
+            WHERE consumer = %s AND stream = %s AND request = %s AND progress_at IS NULL
+        """
+        self._run(connection, statement, (self.consumer, gap.stream, gap.request))
+
+    def close(self, connection: Connection, gap: Gap) -> bool:
+        """Delete a gap. Return False if its request is outdated."""
+        statement = "DELETE FROM {consumer_gaps} WHERE consumer = %s AND stream = %s AND request = %s"
+        return bool(self._run(connection, statement, (self.consumer, gap.stream, gap.request)).rowcount)
+
+    def dismiss(self, connection: Connection, gap: Gap) -> bool:
+        """Delete a gap even if it has advanced. Return whether it still existed."""
+        statement = "DELETE FROM {consumer_gaps} WHERE consumer = %s AND stream = %s AND state = %s"
+        return bool(self._run(connection, statement, (self.consumer, gap.stream, gap.state)).rowcount)
+
+    def unprocessed(self, connection: Connection, ids: Iterable[uuid.UUID]) -> list[uuid.UUID]:
+        """Return the events among `ids` that have no ledger row."""
+        statement = """
+            SELECT id FROM unnest(%s::uuid[]) AS listed (id) LEFT JOIN LATERAL (
+                SELECT true AS found FROM {processed_messages} WHERE consumer = %s AND event_id = id LIMIT 1
+            ) AS ledger ON true WHERE found IS NULL
+        """
+        return [event_id for (event_id,) in self._run(connection, statement, (uuid_array(ids), self.consumer))]

@@ -39,7 +39,7 @@ class DeliveryReader:
         if self._subscription.usable is None:
             return []
         try:
-            found = self._held.prefetcher.take() or self._read_from(self._subscription.usable, wait)
+            found = self._held.prefetcher.take() or self._read_from(self._subscription.readable, wait)
             self._has_backlog = len(found) >= self._sizer.count
             return found
         except (GroupLost, StreamUnusable) as error:
@@ -61,7 +61,7 @@ class DeliveryReader:
             and self._subscription.usable
             and not self._consumer.has_queues
         ):
-            streams, count = list(self._subscription.usable), self._sizer.count
+            streams, count = list(self._subscription.readable), self._sizer.count
             self._held.prefetcher.begin(lambda: self._read_pages(streams, count, 0))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:

@@ -49,7 +49,7 @@ class Reclaimer:
         if len(self._subscription.usable) < len(self._subscription.streams):
             self._subscription.open()
         started = time.monotonic()
-        found, missing, more = self._scanner.claim(self._subscription.usable, self._sizer.count)
+        found, missing, more = self._scanner.claim(self._subscription.readable, self._sizer.count)
         self._scan_seconds += time.monotonic() - started
         if found or missing:
             self._observe(Claimed(self._consumer.name, len(found), missing))

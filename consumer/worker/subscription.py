@@ -39,7 +39,15 @@ class Subscription:
         self.usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self.opened = False  # this worker's name may be registered in the groups
         self.unreadable: dict[str, float] = {}  # unreadable streams, with the time of the next warning
+        self.held_back: set[str] = set()  # streams whose older events are being backfilled first
+        self.gaps_timer = Timer()  # trigger it after opening a gap
         self._lanes_timer = Timer()
+
+    @property
+    def readable(self) -> list[str]:
+        """The usable streams that are not held back. Without any held back, this is the list `usable` itself."""
+        usable = self.usable or []
+        return ([stream for stream in usable if stream not in self.held_back] or usable) if self.held_back else usable
 
     def refresh(self) -> None:
         """Open the groups if necessary; otherwise check the lane counts when due."""

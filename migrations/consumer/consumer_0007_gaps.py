@@ -28,7 +28,6 @@ STATEMENTS = (
         consumer   text        NOT NULL,
         writer     uuid        NOT NULL,
         seq        bigint      NOT NULL,
-        token      uuid        NOT NULL,
         updated_at timestamptz NOT NULL DEFAULT now(),
         CONSTRAINT consumer_checkpoints_pkey PRIMARY KEY (consumer, writer)
     ) WITH (fillfactor = 50)

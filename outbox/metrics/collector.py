@@ -23,6 +23,7 @@ from outbox.telemetry import (
     Durations,
     EventsLost,
     Measurement,
+    OpenGaps,
     Outcomes,
     Paused,
     Published,
@@ -121,6 +122,9 @@ class Metrics(Collector):
             case Paused(consumer, dead_letters, waiting):
                 self._set("outbox_consumer_paused", (consumer, "dead_letters"), dead_letters)
                 self._set("outbox_consumer_paused", (consumer, "waiting"), waiting)
+            case OpenGaps(consumer, conditions):
+                for condition, gaps in conditions:
+                    self._set("outbox_consumer_gaps", (consumer, condition), gaps)
             case Claimed(consumer, deliveries, missing):
                 self._add("outbox_consumer_claimed_deliveries_total", (consumer,), deliveries)
                 self._add("outbox_consumer_missing_entries_total", (consumer,), missing)

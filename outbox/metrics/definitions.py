@@ -121,6 +121,15 @@ METRICS: Final = (
         "Entries that an external client deleted before they were processed.",
     ),
     Metric(
+        "outbox_consumer_gaps",
+        "gauge",
+        ("consumer", "condition"),
+        "streams",
+        "consumer",
+        "Streams with events that the consumer's database may lack. condition is backfilling, stalled, skipped or"
+        " expired.",
+    ),
+    Metric(
         "outbox_consumer_paused",
         "gauge",
         ("consumer", "reason"),

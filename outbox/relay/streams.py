@@ -60,11 +60,16 @@ class Stream:
 
 
 class Streams(dict[str, Stream]):
-    """Stream states by name."""
+    """Stream states by name.
+
+    Attributes:
+        declared: The progress of each stream's groups, including streams without retained batches.
+    """
 
     def __init__(self, context: RelayContext) -> None:
         super().__init__()
         self._context = context
+        self.declared: dict[str, dict[str, int]] = {}
 
     def load(self, connection: Connection) -> None:
         """Load sealed and acknowledged batches, and discard cached markers.
@@ -98,7 +103,9 @@ class Streams(dict[str, Stream]):
         """Load every group's progress."""
         for stream in self.values():
             stream.acked = {}
+        self.declared = {}
         for group in self._context.store.groups.all(connection):
+            self.declared.setdefault(group.stream, {})[group.name] = group.acked
             if group.stream in self:
                 self[group.stream].acked[group.name] = group.acked
 

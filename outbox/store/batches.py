@@ -149,6 +149,12 @@ class BatchQueries:
         ).fetchall()
         return [(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
 
+    def last_of_stream(self, connection: Connection, stream: str, seq: int) -> int:
+        """Return the number of a stream's newest batch up to `seq`, or 0 if it has none. Uses outbox_stream_pkey."""
+        query = self._sql("SELECT coalesce(max(seq), 0) FROM {outbox_stream} WHERE stream = %s AND seq <= %s")
+        [(found,)] = connection.execute(query, (stream, seq)).fetchall()
+        return int(found)
+
     def heads(self, connection: Connection) -> list[StreamHead]:
         """Return the newest batch of every stream. Skip-scans outbox_stream_pkey."""
         rows = connection.execute(

@@ -168,6 +168,14 @@ class Claimed:
     missing: int
 
 
+@dataclass(frozen=True, slots=True)
+class OpenGaps:
+    """The number of a consumer's gaps in each condition, reported repeatedly."""
+
+    consumer: str
+    conditions: tuple[tuple[str, int], ...]
+
+
 Measurement = (
     Sealed
     | Published
@@ -183,6 +191,7 @@ Measurement = (
     | Applied
     | Paused
     | Claimed
+    | OpenGaps
 )
 Observer = Callable[[Measurement], None]
 

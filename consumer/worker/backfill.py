@@ -1,0 +1,156 @@
+"""Apply the relay's replies to gaps. Each reply advances a gap by one page.
+
+* A stream's gap with the cause ``restored`` or ``late`` is republished to the replay stream.
+* An ``unverified`` gap is only compared with the ledger, and becomes ``restored`` if an event is missing.
+* A queue's gap is compared too. Missing jobs may have had outside effects, so they are dead-lettered instead of run.
+* A ``skipped`` gap is counted once.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Literal
+
+from consumer.ledger import Connection, DeadLetter, Ledger
+from consumer.ledger.dead_letters import RESTORED
+from consumer.ledger.gaps import Gap
+from consumer.worker.context import WorkerContext
+from outbox.errors import UndecodableEntry
+from outbox.transport import Delivery, Marker, is_queue, replay_stream, topic_of
+from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
+
+_log = logging.getLogger("consumer.worker")
+
+_JOB_ERROR = (
+    "the job finished earlier, but the restored database has no record of it; "
+    "check its outside effects, then requeue or discard it"
+)
+_LOGGED_IDS = 20
+
+
+def request_for(gap: Gap) -> BackfillRequest:
+    """Return the request for a gap's next page."""
+    mode: Literal["publish", "list", "count"] = "publish"
+    if gap.state == "skipped":
+        mode = "count"
+    elif gap.cause == "unverified" or is_queue(gap.stream):
+        mode = "list"
+    return BackfillRequest(gap.request, mode, gap.after, gap.through, gap.remainder, gap.sample)
+
+
+class Backfiller:
+    """Checks that a page has been processed, and stores the result."""
+
+    def __init__(self, context: WorkerContext, ledger: Ledger) -> None:
+        self._consumer, self._transport, self._ledger = context.consumer, context.transport, ledger
+
+    def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
+        """Update or close the gap. Return False if the page is still being processed."""
+        mode = request_for(gap).mode
+        if mode == "count":
+            self._counted(connection, gap, reply)
+        elif mode == "list":
+            self._compare(connection, gap, reply)
+        elif (state := self._page_state(gap, reply)) == "processed":
+            self._advance(connection, gap, reply)
+        elif state == "lost":
+            self._ledger.gaps.update(connection, gap, progress=False)
+        else:
+            return False
+        return True
+
+    def _page_state(self, gap: Gap, reply: BackfillReply) -> Literal["processed", "processing", "lost"]:
+        if reply.marker is None:
+            return "processed"
+        name, published = self._consumer.name, Marker.parse(reply.marker)
+        state = self._transport.inspect(replay_stream(topic_of(gap.stream), name), groups=[name], keep_seconds=0)
+        found = state.marker
+        if state.missing or not found or not published or found.seq < published.seq:
+            return "lost"
+        if found.token.partition("-")[0] != published.token.partition("-")[0]:  # the stream was recreated
+            return "lost"
+        acked = next((group.acked or 0 for group in state.groups if group.name == name), 0)
+        return "processed" if acked >= published.seq else "processing"
+
+    def _expected(self, reply: BackfillReply) -> list[uuid.UUID]:
+        """Return the listed events that leave a ledger row."""
+        return [event_id for event_id, event_type in reply.listed if not self._consumer.ignores(event_type)]
+
+    def _counted(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
+        sample = self._expected(reply)
+        # Without a known boundary the count is an estimate, which only the sample can confirm.
+        if reply.events and (sample if gap.through is None else reply.listed):
+            counted = replace(gap, through=reply.through, events=reply.events, sample=sample)
+            self._ledger.gaps.update(connection, counted, progress=True)
+        else:
+            self._ledger.gaps.close(connection, gap)
+
+    def _compare(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
+        missing = self._ledger.gaps.unprocessed(connection, self._expected(reply))
+        if missing and reply.entries:
+            held = self._dead_letter(connection, gap.stream, reply.entries, set(missing))
+            missing = [event_id for event_id in missing if event_id not in held]
+        if not missing:
+            self._advance(connection, gap, reply)
+        elif is_queue(gap.stream):  # request the same page with the jobs' fields
+            self._ledger.gaps.update(connection, replace(gap, cause="restored", sample=missing), progress=True)
+        else:
+            self._ledger.gaps.update(connection, replace(gap, cause="restored", through=None), progress=True)
+
+    def _dead_letter(
+        self, connection: Connection, queue: str, entries: Sequence[dict[bytes, bytes]], missing: set[uuid.UUID]
+    ) -> set[uuid.UUID]:
+        """Dead-letter the missing jobs among `entries`, and return their IDs."""
+        letters = {}
+        for fields in entries:
+            job_id = uuid.UUID(fields[b"id"].decode())
+            delivery = Delivery(queue, str(job_id), fields)
+            try:
+                event = delivery.event()
+            except UndecodableEntry:  # it never ran, and has no ledger row
+                letters[job_id] = DeadLetter(delivery, None, "undecodable", "the job cannot be decoded", 1)
+            else:
+                letters[job_id] = DeadLetter(delivery, event, RESTORED, _JOB_ERROR, 1)
+        letters = {job_id: letter for job_id, letter in letters.items() if job_id in missing}
+        with connection.transaction():
+            claimed = self._ledger.processed.claim(connection, letters) if letters else set()
+            self._ledger.processed.mark(connection, claimed, "dead")
+            self._ledger.dead_letters.insert(connection, [letters[i] for i in letters if i in claimed])
+        if claimed:
+            _log.error(
+                "%d finished jobs of %s are missing from the restored database and were dead-lettered (%s). "
+                "Check their outside effects, then requeue or discard them: consumer dead list %s --reason %s",
+                len(claimed),
+                queue,
+                ", ".join(sorted(map(str, claimed))[:_LOGGED_IDS]) + (", …" if len(claimed) > _LOGGED_IDS else ""),
+                self._consumer.name,
+                RESTORED,
+                extra={"action": "jobs_unconfirmed", "stream": queue, "jobs": len(claimed)},
+            )
+        return set(letters)
+
+    def _advance(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
+        gaps = self._ledger.gaps
+        with connection.transaction():
+            if reply.done:
+                current = gaps.close(connection, gap)
+            else:
+                following = replace(gap, after=reply.after, through=reply.through, events=reply.events, sample=[])
+                current = gaps.update(connection, following, progress=reply.after != gap.after)
+            # A late consumer asks only for retained events. An unverified gap is reported only on evidence.
+            if (
+                current
+                and reply.expired
+                and (gap.cause == "restored" or (gap.cause, reply.expired) == ("unverified", "certain"))
+            ):
+                gaps.expire(connection, gap, reply.retained_since)
+        if current and reply.done and gap.cause != "unverified":
+            _log.info(
+                "consumer %s has finished the backfill of stream %s",
+                gap.consumer,
+                gap.stream,
+                extra={"action": "gap_closed", "stream": gap.stream, "cause": gap.cause},
+            )

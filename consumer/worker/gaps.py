@@ -1,0 +1,183 @@
+"""Poll a consumer's gaps, request their backfill from the relay, and report them.
+
+Any worker may act on any gap: the row in ``consumer_gaps`` is the only durable state.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+
+from consumer.ledger import Connection, Ledger
+from consumer.ledger.gap_reports import CONDITIONS, GapReport, report
+from consumer.ledger.gaps import Gap
+from consumer.worker.backfill import Backfiller, request_for
+from consumer.worker.context import WorkerContext
+from consumer.worker.subscription import Subscription
+from outbox.errors import StreamUnusable
+from outbox.scheduler import Timer
+from outbox.telemetry import OpenGaps
+from outbox.transport import streams_of
+from outbox.transport.redis.backfill import BackfillChannel, backfill_channel
+
+_log = logging.getLogger("consumer.worker")
+
+#: Poll intervals: without a gap in progress, and the shortest with one. In between, a tenth of the time waited.
+_IDLE_SECONDS, _BUSY_SECONDS, _POLL_FRACTION = 5.0, 0.05, 0.1
+#: Longest poll interval while a page is being processed.
+_PAGE_SECONDS = 0.5
+#: Interval for repeating a request that has no reply.
+_RESEND_SECONDS = 2.0
+#: New events are held back for this long while the relay does not reply.
+HOLD_SECONDS = 10.0
+_REMIND_SECONDS = 3600.0
+
+
+def register_new_topics(context: WorkerContext, ledger: Ledger, connection: Connection) -> None:
+    """Record where the consumer begins in each new topic. Must precede its first read and `Retention.register`."""
+    consumer = context.consumer
+    if consumer.has_queues or (backfill_channel(context.transport) is None and consumer.start is None):
+        return
+    for topic in ledger.gaps.new_topics(connection, consumer.topics):
+        for stream in streams_of(topic, context.settings.lanes.get(topic, 1)):
+            ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
+
+
+def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
+    """Return the last batch that may have trimmed entries, if known, and the number of its entries that remain."""
+    try:
+        state = context.transport.inspect(stream)
+    except StreamUnusable:
+        return None, 0
+    for group in state.groups:
+        if group.name == context.consumer.name and state.marker and group.delivered is not None:
+            return group.delivered + bool(group.undelivered), group.undelivered
+    return None, 0
+
+
+@dataclass(slots=True)
+class _Request:
+    seen_at: float = field(default_factory=time.monotonic)
+    resend: Timer = field(default_factory=Timer)
+
+
+class GapTracker:
+    """Drives the backfill of a worker's streams. `timer` is the time of the next poll."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        subscription: Subscription,
+        connect: Callable[[], AbstractContextManager[Connection]],
+    ) -> None:
+        self._consumer, self._transport = context.consumer, context.transport
+        self._observe, self._subscription, self._connect = context.observe, subscription, connect
+        self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
+        self._channel = backfill_channel(context.transport)
+        self._backfiller = Backfiller(context, self._ledger)
+        self.timer = subscription.gaps_timer
+        self._denied = False
+        self._requests: dict[uuid.UUID, _Request] = {}
+        self._logged: dict[tuple[str, str], Timer] = {}  # by stream and condition
+
+    def run_due(self) -> None:
+        """Advance each gap by at most one page, if a poll is due."""
+        if not self.timer.is_due():
+            return
+        delay, held_back = _IDLE_SECONDS, set()
+        with self._connect() as connection:
+            gaps = self._load(connection)
+            for gap in gaps:
+                if gap.state == "expired" or (gap.state == "skipped" and gap.events):
+                    continue
+                if self._channel is None:
+                    self._ledger.gaps.start_clock(connection, gap)  # so that it is reported as stalled
+                    continue
+                try:
+                    wait, served = self._step(connection, self._channel, gap)
+                except StreamUnusable as error:
+                    self._ledger.gaps.start_clock(connection, gap)
+                    self._log_unusable(gap, error)
+                    continue
+                delay = min(delay, wait)
+                if served and request_for(gap).mode == "publish":
+                    held_back.add(gap.stream)
+        self._subscription.held_back = held_back
+        self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
+        self._report([found for gap in gaps if (found := report(gap))])
+        self.timer.reset(delay)
+
+    def _load(self, connection: Connection) -> list[Gap]:
+        """Return the gaps of this worker's streams, after resolving the skipped ones that need no report."""
+        gaps, changed = self._ledger.gaps, False
+        found = [gap for gap in gaps.all(connection) if gap.stream in self._subscription.streams]
+        for gap in found:
+            if gap.state != "skipped":
+                continue
+            if self._consumer.start == "earliest":
+                with connection.transaction():
+                    if gaps.close(connection, gap):
+                        gaps.open(connection, gap.stream, None, "late")
+                changed = True
+            elif gap.sample and not gaps.unprocessed(connection, gap.sample):  # they were replayed
+                gaps.close(connection, gap)
+                changed = True
+        return self._load(connection) if changed else found
+
+    def _step(self, connection: Connection, channel: BackfillChannel, gap: Gap) -> tuple[float, bool]:
+        """Apply the reply or send the request. Return the next poll delay, and whether a relay seems to be serving."""
+        name = self._consumer.name
+        request = self._requests.setdefault(gap.request, _Request())
+        waited = time.monotonic() - request.seen_at
+        delay = min(max(waited * _POLL_FRACTION, _BUSY_SECONDS), _IDLE_SECONDS)
+        if reply := channel.reply_to(name, gap.stream, gap.request):
+            self._ledger.gaps.start_clock(connection, gap)
+            if not self._backfiller.apply(connection, gap, reply):
+                return min(delay, _PAGE_SECONDS), True
+            channel.delete_reply(name, gap.stream)
+            # A comparison that waits for the group's acknowledgements returns the same position.
+            return (
+                0.0 if reply.done or reply.listed or reply.after != gap.after else min(_PAGE_SECONDS, _IDLE_SECONDS)
+            ), True
+        if request.resend.is_due():
+            channel.send(name, gap.stream, request_for(gap))
+            request.resend.reset(_RESEND_SECONDS)
+            # No relay replies for a stream that never had events, and that is not a stall.
+            if gap.idle_seconds is None and self._transport.info(gap.stream).keep_seconds is not None:
+                self._ledger.gaps.start_clock(connection, gap)
+        return delay, waited < HOLD_SECONDS
+
+    def _log_unusable(self, gap: Gap, error: StreamUnusable) -> None:
+        if error.code != "NOPERM":
+            _log.debug("cannot request a backfill of stream %s: %s", gap.stream, error)
+        elif not self._denied:
+            self._denied = True
+            _log.warning(
+                "cannot check stream %s for missing events: %s. Apply the Redis permissions that `outbox acl` prints",
+                gap.stream,
+                error,
+                extra={"action": "backfill_denied", "stream": gap.stream},
+            )
+
+    def _report(self, reports: Sequence[GapReport]) -> None:
+        counts = Counter(found.condition for found in reports)
+        self._observe(OpenGaps(self._consumer.name, tuple((name, counts[name]) for name in CONDITIONS)))
+        previous, self._logged = self._logged, {}
+        for found in reports:
+            gap, key = found.gap, (found.gap.stream, found.condition)
+            timer = self._logged[key] = previous.get(key, Timer())
+            if timer.is_due():
+                timer.reset(_REMIND_SECONDS)
+                expected = found.condition == "backfilling" and gap.cause == "late"
+                _log.log(
+                    logging.INFO if expected else logging.ERROR if found.condition == "expired" else logging.WARNING,
+                    "%s. %s",
+                    found.problem,
+                    found.remedy,
+                    extra={"action": f"gap_{found.condition}", "stream": gap.stream, "events": gap.events},
+                )

@@ -1,0 +1,157 @@
+"""Serve consumers' requests for batches that their groups will not deliver.
+
+The relay keeps no state between requests. Each one yields a page that fits in a time slice, and the consumer requests
+the next page when it has processed this one. That bounds the replay stream and leaves time for new events.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+
+from outbox.envelope import wire
+from outbox.errors import StreamUnusable, TooLarge, TransportError
+from outbox.relay.backfill_range import BackfillRange
+from outbox.relay.context import RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.streams import Streams, is_other_outbox
+from outbox.scheduler import Timer
+from outbox.store import Row
+from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
+from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest, backfill_channel
+
+_log = logging.getLogger("outbox.relay")
+
+#: A page ends with the batch that reaches this many events, or this multiple of OUTBOX_BATCH_BYTES.
+_PAGE_EVENTS, _PAGE_BATCHES = 5000, 4
+#: Events per publish call.
+_PART_EVENTS = 500
+#: Payload bytes of the entries in a reply, which stays under the lowest proto-max-bulk-len (1 MiB).
+_REPLY_BYTES = 1 << 17
+#: For _ACTIVE_SECONDS after a reply, poll at this interval for the next request.
+_POLL_SECONDS, _ACTIVE_SECONDS = 0.05, 3.0
+_REMIND_SECONDS = 60.0
+
+
+class BackfillServer:
+    """Polls for backfill requests and replies to them."""
+
+    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker) -> None:
+        self._context, self._streams, self._epochs = context, streams, epochs
+        self._channel = backfill_channel(context.transport)
+        self._full_poll, self._active_poll, self._warning = Timer(), Timer(), Timer()
+        self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
+
+    def run_due(self) -> None:
+        """Serve requests for one time slice, the least recently served first."""
+        if self._channel is None or not (streams := self._streams_due()):
+            return
+        requests = self._channel.requests(streams)
+        until = self._context.slice_deadline()
+        for consumer, stream in sorted(requests, key=lambda key: self._served_at.get(key, 0.0)):
+            if time.monotonic() >= until or self._context.stopping.is_set():
+                self._full_poll.trigger()
+                break
+            try:
+                self._serve(self._channel, consumer, stream, requests[consumer, stream], until)
+            except TransportError as error:  # the consumer repeats its request
+                self._log_failure(consumer, stream, error)
+            self._context.heartbeat.record_progress()
+        self._active_poll.reset(_POLL_SECONDS)
+
+    def _streams_due(self) -> list[str]:
+        since = time.monotonic() - _ACTIVE_SECONDS
+        if self._full_poll.is_due():
+            self._full_poll.reset(self._context.settings.check_seconds)
+            self._served_at = {key: at for key, at in self._served_at.items() if at > since}
+            return sorted({*self._streams, *self._streams.declared})
+        if self._active_poll.is_due():
+            return sorted({stream for (_, stream), at in self._served_at.items() if at > since})
+        return []
+
+    def _serve(
+        self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest, until: float
+    ) -> None:
+        if is_other_outbox(self._context.transport.owners([stream])[stream], self._epochs.identity):
+            return
+        if not channel.take(consumer, stream) or channel.reply_to(consumer, stream, request.id):
+            return
+        self._served_at[consumer, stream] = time.monotonic()
+        span = BackfillRange.resolve(self._context, self._streams, self._epochs, consumer, stream, request)
+        if span is None:
+            return
+        if request.mode == "count":
+            reply: BackfillReply | None = span.count()
+        elif request.mode == "list":
+            reply = self._list(channel, span, until)
+        else:
+            reply = None if is_queue(stream) else self._publish(span, until)
+        if reply is not None:
+            channel.reply(consumer, stream, reply)
+
+    def _list(self, channel: BackfillChannel, span: BackfillRange, until: float) -> BackfillReply | None:
+        """List a page of the events that the group has acknowledged."""
+        listed, entries, size = [], list[dict[bytes, bytes]](), 0
+        wanted = set(map(str, span.request.wanted))
+        for rows in span.page(span.listable, _PAGE_EVENTS, None, until):
+            queued = channel.outstanding(span.stream, [row[1] for row in rows]) if is_queue(span.stream) else set()
+            for row in rows:
+                data, event_id, event_type = row[:3]
+                if event_id not in queued:
+                    listed.append((event_id, event_type))
+                    if event_id in wanted and (not entries or size + len(data) <= _REPLY_BYTES):
+                        entries += wire([row])[0].entries()
+                        size += len(data)
+        if is_queue(span.stream) and not span.is_unchanged():  # lost jobs would appear finished
+            return None
+        return span.reply(listed=listed, entries=entries)
+
+    def _publish(self, span: BackfillRange, until: float) -> BackfillReply | None:
+        """Publish a page to the consumer's replay stream, unless a backpressure limit is reached."""
+        transport, settings = self._context.transport, self._context.settings
+        target = replay_stream(topic_of(span.stream), span.consumer)
+        state = transport.inspect(target, groups=[span.consumer], keep_seconds=0)
+        capacity = min(_PAGE_EVENTS, settings.max_stream_length - state.length)
+        if capacity <= 0 or (transport.memory_share() or 0) > settings.max_memory_share:
+            return None
+        marker, restart, published = state.marker, bool(state.missing), False
+        for rows in span.page(span.through, capacity, _PAGE_BATCHES * settings.batch_bytes, until):
+            for start in range(0, len(rows), _PART_EVENTS):
+                marker = self._append(target, marker, rows[start : start + _PART_EVENTS], restart)
+                restart, published = False, True
+        return span.reply(marker=str(marker) if published else None)
+
+    def _append(self, target: str, found: Marker | None, rows: list[Row], restart: bool) -> Marker:
+        """Append rows and return the marker, which counts steps as in `outbox.operations.replay`.
+
+        Args:
+            restart: Begin a new count, which also resets the stream's count of deleted entries.
+        """
+        if found is None or restart:
+            marker = Marker(0, 1, f"{secrets.token_hex(8)}-{secrets.token_hex(8)}")
+        else:
+            marker = Marker(0, found.seq + 1, f"{found.token.partition('-')[0]}-{secrets.token_hex(8)}")
+        settings = self._context.settings
+        lanes = settings.lanes.get(topic_of(target), 1)
+        part = Part(target, found, marker, wire(rows, marker.label), lanes, settings.retention_seconds)
+        (reply,) = self._context.transport.publish([part])
+        if isinstance(reply, TooLarge) and len(rows) > 1:
+            middle = len(rows) // 2
+            return self._append(target, self._append(target, found, rows[:middle], restart), rows[middle:], False)
+        if isinstance(reply, TransportError):
+            raise reply
+        if reply != marker:
+            raise StreamUnusable(f"stream {target} lost data or has another writer", "BUSY")
+        return marker
+
+    def _log_failure(self, consumer: str, stream: str, error: TransportError) -> None:
+        if error.code != "BUSY" and self._warning.is_due():
+            self._warning.reset(_REMIND_SECONDS)
+            _log.warning(
+                "cannot backfill stream %s for consumer %s: %s",
+                stream,
+                consumer,
+                error,
+                extra={"action": "backfill_failed", "stream": stream, "consumer": consumer},
+            )

@@ -1,0 +1,172 @@
+"""Determine and read the batches of a backfill request."""
+
+from __future__ import annotations
+
+import re
+import time
+import uuid
+from collections.abc import Iterator
+from typing import Any, Literal
+
+from outbox.relay.context import RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.sealer import group_by_stream
+from outbox.relay.streams import Stream, Streams
+from outbox.store import Batch, Row, StreamPart
+from outbox.transport import Marker, StreamState, batch_number, is_queue, topic_of
+from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
+
+_POSITION = re.compile(r"([0-9]{1,18})/([0-9]{1,18}:[0-9A-Za-z-]+)")
+#: Batches from which `count` takes its sample.
+_SAMPLED_BATCHES = 8
+
+
+class BackfillRange:
+    """The batches (`after`, `through`] of a stream, for one consumer.
+
+    Attributes:
+        listable: The last batch of the range that the group has finished. It may still deliver events of later ones.
+    """
+
+    def __init__(
+        self, context: RelayContext, consumer: str, stream: str, request: BackfillRequest, state: StreamState
+    ) -> None:
+        self._context, self._batches, self._connection = context, context.store.batches, context.connect()
+        self.consumer, self.stream, self.request, self._state = consumer, stream, request, state
+        self.after = self.through = self.listable = self._events = 0
+        self._position = request.after
+        self._expired: Literal["certain", "possible"] | None = None
+
+    @classmethod
+    def resolve(
+        cls,
+        context: RelayContext,
+        streams: Streams,
+        epochs: EpochTracker,
+        consumer: str,
+        name: str,
+        request: BackfillRequest,
+    ) -> BackfillRange | None:
+        """Return the requested range, or None if the stream must be repaired first or has another active relay."""
+        state, connection = context.transport.inspect(name), context.connect()
+        marker = state.marker
+        if (
+            marker
+            and name in streams
+            and not (marker.epoch == epochs.current and epochs.is_known(connection, name, marker))
+        ):
+            return None
+        if (marker and marker.epoch > epochs.current) or (state.missing and is_queue(name)):
+            return None
+        streams.load_groups(connection)
+        stream = streams.get(name) or Stream(acked=streams.declared.get(name, {}))
+        span = cls(context, consumer, name, request, state)
+        span._set_bounds(stream)
+        return span
+
+    def _set_bounds(self, stream: Stream) -> None:
+        request = self.request
+        # The relay never republishes these batches, even if Redis loses data.
+        finished = stream.acked.get(self.consumer, stream.needed)
+        newest = max(stream.seq, finished)
+        acked, started = self._group_progress() or (0, newest)
+        self.through = max(finished, min(started, newest))
+        position = _POSITION.fullmatch(request.after or "")
+        if position and self._is_known(position[2]):
+            self.after = int(position[1])
+        else:  # the batch numbers may belong to another history of the outbox
+            self._position = None
+        if request.mode == "count":
+            others = min((seq for name, seq in stream.acked.items() if name != self.consumer), default=0)
+            self.through = others if request.through is None else request.through
+        elif request.through is not None and self._position is not None:
+            self.through = min(request.through, newest)
+        self.listable = min(self.through, max(finished, acked))
+        if is_queue(self.stream) or (self._state.marker is None and request.mode == "list"):
+            self.through = self.listable  # later batches are still to be published
+        self._events = self._batches.events_between(self._connection, self.stream, self.after, self.through)
+        # Retention deletes only batches that the group has finished.
+        oldest = self._batches.oldest_seq(self._connection) or 0
+        if self.after < finished and self.after + 1 < oldest:
+            self._expired = "certain" if self._position and finished < oldest else "possible"
+
+    def _group_progress(self) -> tuple[int, int] | None:
+        """Return the last batch that the group has finished and the last that it may have started, if Redis knows."""
+        marker = self._state.marker
+        group = next((group for group in self._state.groups if group.name == self.consumer), None)
+        if marker is None:
+            return (0, 0) if is_queue(self.stream) else None
+        if is_queue(self.stream):
+            return marker.seq, marker.seq
+        if group is None or group.acked is None or group.delivered is None or self._state.missing:
+            return None
+        return (group.acked, group.delivered + bool(group.undelivered)) if self._is_known(group.basis) else None
+
+    def _is_known(self, label: str) -> bool:
+        return batch_number(label) is not None and bool(self._batches.known_labels(self._connection, [label]))
+
+    def is_unchanged(self) -> bool:
+        """Return whether the stream has lost no data since the range was determined."""
+        state = self._context.transport.inspect(self.stream)
+        return state.marker == self._state.marker and not state.missing
+
+    def page(self, last: int, events: int, size_bytes: int | None, until: float) -> Iterator[list[Row]]:
+        """Yield the rows of each batch up to `last` and advance `after`. Stop at a limit, but not before the first."""
+        full = False
+        while batches := self._batches.of_stream(self._connection, self.stream, self.after, 64):
+            for batch, share in batches:
+                if full or batch.seq > last:
+                    # The position skips other streams' batches, whose expiry would otherwise look like a loss.
+                    self._advance(batch.seq - 1, batch)
+                    return
+                rows = self._rows(batch, share)
+                if len(rows) < share.events:  # rows can expire before their batch
+                    self._expired = "certain"
+                yield rows
+                self._advance(batch.seq, batch)
+                events -= len(rows)
+                if size_bytes is not None:
+                    size_bytes -= sum(len(row[0]) for row in rows)
+                full = events <= 0 or (size_bytes is not None and size_bytes <= 0) or time.monotonic() >= until
+        self.after = max(self.after, self.through)
+
+    def _advance(self, after: int, basis: Batch) -> None:
+        self.after, self._position = after, f"{after}/{Marker(0, basis.seq, basis.token).label}"
+
+    def _rows(self, batch: Batch, share: StreamPart) -> list[Row]:
+        topic = topic_of(self.stream)
+        rows = self._context.store.windows.read_batch(self._connection, batch, topic)
+        return group_by_stream(rows, {topic: share.lanes}).get(self.stream, [])
+
+    def count(self) -> BackfillReply:
+        """Count the range, and sample the first and last event of batches that are evenly spread over it."""
+        oldest = self._batches.oldest_seq(self._connection) or 1
+        last = self._batches.last_of_stream(self._connection, self.stream, self.through)
+        remainder = self.request.remainder if last == self.through else 0
+        # If retention is deleting batches, the oldest would expire before an operator could replay it.
+        steps = range(oldest > 1, _SAMPLED_BATCHES + 1)
+        starts = {oldest + (last - oldest) * step // _SAMPLED_BATCHES for step in steps} if last else set()
+        if remainder:
+            starts.add(self._batches.last_of_stream(self._connection, self.stream, last - 1) or last)
+        sample: dict[uuid.UUID, str] = {}
+        for start in sorted(starts):
+            for batch, share in self._batches.of_stream(self._connection, self.stream, start - 1, 1):
+                rows = self._rows(batch, share)
+                rows = rows[: max(0, len(rows) - remainder)] if batch.seq == last else rows
+                sample |= {uuid.UUID(row[1]): row[2] for row in rows[:1] + rows[-1:]}
+        events = max(0, self._events - remainder)
+        return BackfillReply(self.request.id, through=self.through, events=events, listed=list(sample.items()))
+
+    def reply(self, **contents: Any) -> BackfillReply:
+        """Return the reply for the page that was read."""
+        since = self._context.store.retention.oldest_event_time(self._connection) if self._expired else None
+        return BackfillReply(
+            self.request.id,
+            self._position,
+            self.through,
+            self._events,
+            self.after >= self.through,
+            expired=self._expired,
+            retained_since=since,
+            **contents,
+        )

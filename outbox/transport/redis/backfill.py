@@ -1,0 +1,149 @@
+"""The messages through which a consumer requests old events from the relay.
+
+* ``{stream}:backfill`` holds one request per consumer. The relay deletes a request before it serves it.
+* ``{topic:@consumer}:backfill:consumer`` holds one reply per stream. It shares a hash slot with the replay stream, so
+  a failover reverts both together. For a queue, the key is ``{queue/name}:backfill:consumer``.
+
+Any message may be lost. The consumer repeats a request until it has the reply.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Literal, TypeVar
+
+import msgspec
+
+from outbox.envelope import is_queue
+from outbox.errors import TransportError
+from outbox.transport.naming import CONSUMER_NAME, replay_stream, topic_of
+from outbox.transport.redis.servers import Servers, answer
+
+T = TypeVar("T")
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class BackfillRequest(msgspec.Struct, frozen=True):
+    """A request for the next page of a range of batches.
+
+    Attributes:
+        mode: ``publish`` the page to the replay stream, ``list`` its acknowledged events, or ``count`` the whole range.
+        after: The position before the page, as ``batch/label``. None is the beginning of the outbox.
+        through: The last batch of the range. If None, the relay determines it.
+        remainder: For ``count``, the number of events at the end of batch `through` that are outside the range.
+        wanted: For ``list``, the events whose fields to return.
+    """
+
+    id: uuid.UUID
+    mode: Literal["publish", "list", "count"]
+    after: str | None = None
+    through: Number | None = None
+    remainder: Number = 0
+    wanted: list[uuid.UUID] = []
+
+
+class BackfillReply(msgspec.Struct, frozen=True):
+    """The relay's reply to the request with the same `id`.
+
+    Attributes:
+        after: The position after the page.
+        through: The last batch of the range.
+        events: Events in the range, from the start of the page.
+        done: The page is the last.
+        marker: The replay stream's marker after the page, or None if nothing was published.
+        listed: ID and type of the page's events for ``list``, or of a sample for ``count``.
+        entries: The fields of some of the wanted events, at least one if any is listed.
+        expired: ``certain`` or ``possible`` if retention has deleted events of the range.
+        retained_since: Recording time of the oldest retained event in Unix seconds, if `expired` is set.
+    """
+
+    id: uuid.UUID
+    after: str | None = None
+    through: Number = 0
+    events: Number = 0
+    done: bool = True
+    marker: str | None = None
+    listed: list[tuple[uuid.UUID, str]] = []
+    entries: list[dict[bytes, bytes]] = []
+    expired: Literal["certain", "possible"] | None = None
+    retained_since: Number | None = None
+
+
+class BackfillChannel:
+    """Stores requests and replies. Malformed ones are ignored. Every method may raise `TransportError`."""
+
+    def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
+        self._servers, self._key_of = servers, key_of
+
+    # --- the consumer's side ---
+
+    def send(self, consumer: str, stream: str, request: BackfillRequest) -> None:
+        """Store a request, replacing the consumer's previous one."""
+        self._run(b"HSET", self._requests_key(stream), consumer, msgspec.msgpack.encode(request))
+
+    def reply_to(self, consumer: str, stream: str, request: uuid.UUID) -> BackfillReply | None:
+        """Return the reply to a request, if there is one."""
+        (found,) = self._run(b"HMGET", self._replies_key(consumer, stream), stream)
+        reply = _decode(found, BackfillReply)
+        return reply if reply and reply.id == request else None
+
+    def delete_reply(self, consumer: str, stream: str) -> None:
+        self._run(b"HDEL", self._replies_key(consumer, stream), stream)
+
+    # --- the relay's side ---
+
+    def requests(self, streams: Sequence[str]) -> dict[tuple[str, str], BackfillRequest]:
+        """Return the requests by consumer and stream, in one round trip. Unreadable streams are omitted."""
+        keys = [self._requests_key(stream) for stream in streams]
+        replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
+        found = {}
+        for stream, reply in zip(streams, replies, strict=True):
+            if isinstance(reply, TransportError):
+                continue
+            for name, value in reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True):
+                consumer = name.decode(errors="replace")
+                if CONSUMER_NAME.fullmatch(consumer) and (request := _decode(value, BackfillRequest)):
+                    found[consumer, stream] = request
+        return found
+
+    def take(self, consumer: str, stream: str) -> bool:
+        """Delete a request. Return False if another relay was first."""
+        return bool(self._run(b"HDEL", self._requests_key(stream), consumer))
+
+    def reply(self, consumer: str, stream: str, reply: BackfillReply) -> None:
+        self._run(b"HSET", self._replies_key(consumer, stream), stream, msgspec.msgpack.encode(reply))
+
+    def outstanding(self, queue: str, ids: Sequence[str]) -> set[str]:
+        """Return the jobs among `ids` that are delayed, ready or running."""
+        key = f"{self._key_of(queue)}:batches"
+        scores = self._servers.run([(key, (b"ZSCORE", key, job_id)) for job_id in ids]) if ids else []
+        for score in scores:
+            if isinstance(score, TransportError):
+                raise score
+        return {job_id for job_id, score in zip(ids, scores, strict=True) if score is not None}
+
+    def _requests_key(self, stream: str) -> str:
+        return f"{self._key_of(stream)}:backfill"
+
+    def _replies_key(self, consumer: str, stream: str) -> str:
+        owner = stream if is_queue(stream) else replay_stream(topic_of(stream), consumer)
+        return f"{self._key_of(owner)}:backfill:{consumer}"
+
+    def _run(self, command: bytes, key: str, *arguments: Any) -> Any:
+        return answer(self._servers, key, (command, key, *arguments))
+
+
+def backfill_channel(transport: object) -> BackfillChannel | None:
+    """Return a transport's channel, or None if it has none. The channel is not part of the `Transport` protocol."""
+    for candidate in (transport, getattr(transport, "streams", None)):
+        if isinstance(channel := getattr(candidate, "backfills", None), BackfillChannel):
+            return channel
+    return None
+
+
+def _decode(data: bytes | None, kind: type[T]) -> T | None:
+    try:
+        return msgspec.msgpack.decode(data, type=kind) if data else None
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
