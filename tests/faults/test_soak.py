@@ -11,7 +11,7 @@ from tests.faults import sabotage
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
-from tests.faults.soak.servers import Fault
+from tests.faults.soak.network import Fault
 from tests.proof.sabotage import SABOTAGES
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import subprocess
 
+from tests.faults.soak.network import Fault
 from tests.faults.soak.run import Soak
-from tests.faults.soak.servers import Fault
 
 
 class Sabotaged(Soak):

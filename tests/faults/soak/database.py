@@ -15,7 +15,7 @@ import psycopg
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.postgres import schema as schemas
 from tests.faults.soak.handlers import TABLES
-from tests.faults.soak.servers import Fault, connection_faults
+from tests.faults.soak.network import Fault, connection_faults
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.standby import base_backup, hold_back, promote

@@ -19,8 +19,10 @@ import redis
 from outbox.embedded import redis_servers
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants
+from tests.faults.soak.network import Fault
 from tests.faults.soak.recorder import StreamRecorder
-from tests.faults.soak.servers import Clustered, Fault, Sentinels, Servers, Single
+from tests.faults.soak.servers import Servers
+from tests.faults.soak.topologies import Clustered, Sentinels, Single
 from tests.faults.soak.writers import KEYS, Writers
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
