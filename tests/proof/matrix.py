@@ -57,6 +57,8 @@ COMMON = (
 OWN = ("Redis killed", "Redis killed and empty", "Redis unresponsive", "failovers to a lagging replica")
 
 class Short(Soak):
+    separate_database = False
+
     def faults(self):
         own = self.servers.own_faults()
         some = {name: fault for name, fault in own.items() if kind != "single" or name in OWN}

@@ -60,7 +60,7 @@ SABOTAGES = {
     "skips-row-check": Sabotage("the barrier's check of the ledger rows", BrokenConsumer, [BEFORE_BARRIER], _LOST),
     "applies-versions-again": Sabotage("strict version comparison", BrokenConsumer, _PAUSES, "outdated: "),
     "publishes-before-it-seals": Sabotage(
-        "sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs after 0 promotions"
+        "sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs after 0 changes"
     ),
     "ignores-markers": Sabotage("stream marker check", BrokenRelay, ["streams deleted unread"], _LOST),
     "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], _LOST),
@@ -88,7 +88,7 @@ def by_soak(name: str) -> str:
         try:
             running.run(10, max_pause_seconds=3)
         except AssertionError as error:
-            assert all(process.poll() is None for process in (*running.relays, *running.consumers)), "a process exited"
+            assert not any(deployment.unexpected_exits for deployment in running.deployments), "a process exited"
             return str(error) if re.search(sabotage.violation, str(error)) else ""
     return ""
 

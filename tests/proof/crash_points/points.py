@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Self
 
+from tests.proof.crash_points import invariants
 from tests.proof.crash_points.scenarios import SCENARIOS, Scenario, Work
 from tests.proof.crash_points.wire import Fault, ProcessResult
 from tests.proof.crash_points.world import World
@@ -168,6 +169,6 @@ def _settle(world: World, scenario: Scenario) -> tuple[list[str], str]:
     for _ in range(_RESTARTS):
         world.pass_time()
         violations += run(scenario.restart, "restarted")
-        if violations or not world.unsettled():
+        if violations or not invariants.unsettled(world):
             break
-    return violations or world.violations(scenario.whole), "".join(output)
+    return violations or invariants.violations(world, scenario.complete_stream), "".join(output)

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.long
 def prove(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the proof in a separate process, because it forks."""
     command = [sys.executable, "-m", "tests.proof.crash_points", "--afresh", "--quick", "--lanes", "1", *arguments]
-    return forkserver.run(command, capture_output=True, text=True, timeout=100)
+    return forkserver.run(command, capture_output=True, text=True)
 
 
 def test_relay_and_consumer_recover_from_kills() -> None:

@@ -1,4 +1,4 @@
-"""The system under test (a producer, a relay and consumers on dedicated servers) and its invariants."""
+"""The system under test: a producer, a relay and consumers on dedicated servers."""
 
 from __future__ import annotations
 
@@ -7,16 +7,14 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from typing import Any, ClassVar, Self
+from typing import Any, Self
 from unittest import mock
 
 import psycopg
 import redis
 from psycopg import sql
-from sqlalchemy import text
-from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Order, Retry
+from consumer import Consumer
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -27,56 +25,17 @@ from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.settings import RelaySettings
+from tests.proof.crash_points import handlers
+from tests.proof.crash_points.handlers import QUEUE, TABLES, TOPIC, job_consumer, ledger
 from tests.proof.crash_points.wire import ExchangeProxy, Fault, ProcessResult
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import port_of
-from tests.support.relay_harness import version_order
 from tests.support.wal import wal_writer_suspended
 
-TOPIC, QUEUE = "accounts", "letters"
 #: An interval in seconds that never elapses during a run, which keeps the exchanges repeatable.
 _NEVER = 60.0
 #: Retention in seconds: longer than a run, and shorter than the shift of `World.age`.
 _HOUR = 3600
-#: Attempts before an event is dead-lettered.
-_ATTEMPTS = 2
-
-#: The producer writes `payments` and handlers write `effects`. Neither has a unique key, so duplicates are visible.
-TABLES = """
-    CREATE TABLE public.payments (
-        event_id uuid, key text, version bigint, fails int, paid_at timestamptz DEFAULT now()
-    );
-    CREATE TABLE public.effects (event_id uuid, key text, version bigint);
-    CREATE TABLE public.limits (key text PRIMARY KEY, version bigint);
-    CREATE TABLE public.fixed (at timestamptz DEFAULT now())
-"""
-
-
-def credit(event: Envelope, session: Session) -> None:
-    """Record an effect. Fail as often as the payload specifies, unless the table `fixed` has a row."""
-    row = {"id": event.id, "key": event.key, "version": event.version}
-    session.execute(text("INSERT INTO public.effects VALUES (:id, :key, :version)"), row)
-    if fails := event.payload["fails"]:
-        # The handler's own transaction has already deleted this row, so read it on another connection.
-        failed = World.current.one("SELECT attempts FROM public.message_failures WHERE event_id = %s", event.id) or 0
-        if failed < fails and not session.scalar(text("SELECT count(*) FROM public.fixed")):
-            raise ValueError("the handler is broken")
-
-
-def limit(event: Envelope, session: Session) -> None:
-    """Overwrite unconditionally: ordering is the library's responsibility."""
-    statement = (
-        "INSERT INTO public.limits VALUES (:key, :version) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
-    )
-    session.execute(text(statement), {"key": event.key, "version": event.version})
-
-
-ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(_ATTEMPTS))
-ledger.on("paid")(credit)
-ledger.on("limited", order=Order.LATEST)(limit)
-
-job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(_ATTEMPTS))
-job_consumer.job("paid")(credit)
 
 
 class World:
@@ -88,10 +47,7 @@ class World:
 
     Attributes:
         worker_state: Shared memory from which a replacement worker reads crash records.
-        current: In a child process, the instance that started it.
     """
-
-    current: ClassVar[World]
 
     def __init__(self, server: PostgresServer, redis_url: str) -> None:
         self._postgres, self._server = server, server.url
@@ -214,7 +170,7 @@ class World:
         """See `ExchangeProxy.run`; `work` gets this world."""
 
         def proxied() -> None:
-            self._proxied, World.current = True, self
+            self._proxied, handlers.query_outside = True, self.one
             with mock.patch.object(runner, "_FLUSH_SECONDS", math.inf):  # exchanges must not depend on machine load
                 work(self)
 
@@ -297,7 +253,7 @@ class World:
 
     def pass_time(self) -> None:
         """Simulate an hour: claims expire, and retries and delayed jobs become due."""
-        for group in self._groups():
+        for group in self.groups():
             name = group["name"]
             for entry in self.redis.xpending_range(self.key, name, "-", "+", 1000):
                 self.redis.xclaim(
@@ -325,73 +281,10 @@ class World:
         """Return the stream's entries, oldest first."""
         return [{k.decode(): v.decode() for k, v in fields.items()} for _, fields in self.redis.xrange(self.key)]
 
-    def _groups(self) -> list[dict[str, Any]]:
+    def groups(self) -> list[dict[str, Any]]:
         with suppress(redis.ResponseError):  # there is no stream
             return list(self.redis.xinfo_groups(self.key))
         return []
-
-    def unsettled(self) -> list[str]:
-        """Describe the remaining work."""
-        found = [f"{g['name'].decode()}: {g['pending']} deliveries are pending" for g in self._groups() if g["pending"]]
-        if waiting := self.one("SELECT count(*) FROM public.message_failures"):
-            found.append(f"{waiting} events wait in message_failures")
-        if jobs := self.redis.zcard(f"{self.queue}:batches"):
-            found.append(f"{jobs} jobs are outstanding")
-        return found
-
-    def violations(self, whole: bool = True) -> list[str]:
-        """Return the violated invariants of the idle system.
-
-        Args:
-            whole: Require every event to be in the stream exactly once.
-        """
-        found = self.unsettled()
-        rows = self.db.execute("""
-            SELECT event_id::text, key, version, fails, paid_at > now() - interval '1 hour' FROM public.payments
-        """).fetchall()
-        fixed = self.one("SELECT count(*) FROM public.fixed")
-        paid = Counter(row[:3] for row in rows)
-        recent = Counter(row[:3] for row in rows if row[4])
-        bad = Counter(row[:3] for row in rows if row[3] >= _ATTEMPTS and not fixed)
-        events = self._count("outbox WHERE type = 'paid'")
-        for description, here, there in (
-            ("payments without an event", recent, events),
-            ("events without a payment, or past retention", events, recent),
-            ("payments without their effect", paid - bad, self._count("effects")),
-            ("unexpected effects", self._count("effects"), paid - bad),
-            ("dead letters lost", bad, self._count("dead_letters")),
-            ("unexpected dead letters", self._count("dead_letters"), bad),
-        ):
-            if missing := here - there:
-                found.append(f"{description}: {_describe(missing)}")
-        limits = self._count("limits", "key, max(version)", "GROUP BY key")
-        latest = self._count(
-            "payments",
-            "key, max(version)",
-            "WHERE event_id NOT IN (SELECT event_id FROM public.outbox WHERE topic LIKE 'queue/%') GROUP BY key",
-        )
-        if limits != latest:
-            found.append(f"limits are {sorted(limits - latest)}, expected {sorted(latest - limits)}")
-        entries = self.entries()
-        published = Counter(fields["id"] for fields in entries)
-        recorded = Counter(
-            row[0] for row in self.db.execute("SELECT event_id::text FROM public.outbox WHERE topic = %s", (TOPIC,))
-        )
-        if whole and published != recorded:
-            lost, twice = recorded - published, published - recorded
-            found.append(f"{lost.total()} events are missing from the stream, and {twice.total()} are unexpected")
-        for kind in ("paid", "limited"):
-            for key, versions in version_order([fields for fields in entries if fields["type"] == kind]).items():
-                if versions != sorted(versions):
-                    found.append(f"key {key} is published in the order {versions}")
-        return found
-
-    def _count(self, table: str, columns: str = "event_id::text, key, version", more: str = "") -> Counter[Any]:
-        return Counter(self.db.execute(f"SELECT {columns} FROM public.{table} {more}").fetchall())  # noqa: S608 - constant arguments
-
-
-def _describe(some: Counter[tuple[str, str, int]]) -> str:
-    return ", ".join(f"{key} version {version} ({times})" for (_, key, version), times in sorted(some.items())[:5])
 
 
 class _RelayUntilIdle(Relay):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.proof.mutations import mutations
+from tests.proof.mutants.mutations import mutations
 
 PYTHON = '''
 """Not this: 1 < 2 and 3."""

@@ -1,0 +1,56 @@
+"""The consumers under test and their tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from consumer import Consumer, Envelope, Order, Retry
+
+TOPIC, QUEUE = "accounts", "letters"
+#: Attempts before an event is dead-lettered.
+ATTEMPTS = 2
+
+#: The producer writes `payments` and handlers write `effects`. Neither has a unique key, so duplicates are visible.
+TABLES = """
+    CREATE TABLE public.payments (
+        event_id uuid, key text, version bigint, fails int, paid_at timestamptz DEFAULT now()
+    );
+    CREATE TABLE public.effects (event_id uuid, key text, version bigint);
+    CREATE TABLE public.limits (key text PRIMARY KEY, version bigint);
+    CREATE TABLE public.fixed (at timestamptz DEFAULT now())
+"""
+
+#: Runs a query on another connection and returns its single value. `World.run` sets it in each child process.
+query_outside: Callable[..., Any] | None = None
+
+
+def credit(event: Envelope, session: Session) -> None:
+    """Record an effect. Fail as often as the payload specifies, unless the table `fixed` has a row."""
+    row = {"id": event.id, "key": event.key, "version": event.version}
+    session.execute(text("INSERT INTO public.effects VALUES (:id, :key, :version)"), row)
+    if fails := event.payload["fails"]:
+        # The handler's own transaction has already deleted this row, so read it on another connection.
+        assert query_outside
+        failed = query_outside("SELECT attempts FROM public.message_failures WHERE event_id = %s", event.id) or 0
+        if failed < fails and not session.scalar(text("SELECT count(*) FROM public.fixed")):
+            raise ValueError("the handler is broken")
+
+
+def limit(event: Envelope, session: Session) -> None:
+    """Overwrite unconditionally: ordering is the library's responsibility."""
+    statement = (
+        "INSERT INTO public.limits VALUES (:key, :version) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
+    )
+    session.execute(text(statement), {"key": event.key, "version": event.version})
+
+
+ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
+ledger.on("paid")(credit)
+ledger.on("limited", order=Order.LATEST)(limit)
+
+job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(ATTEMPTS))
+job_consumer.job("paid")(credit)
