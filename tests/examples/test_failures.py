@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from examples.failures import polling, runner
-from outbox.embedded import redis_servers
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.tagged_processes import TAG_VARIABLE, tagged_processes
+from tests.support.versions import each_server
 from tests.support.waiting import eventually
 
 COMMAND = [sys.executable, "-m", "examples.failures", "--server"]
@@ -39,14 +39,12 @@ OUTCOMES = {
 SERVER_OUTCOMES = {
     "redis8": {"acked": ("ACKED: all 10 once", "all 10 once"), "lag": ("100 / null", "1,003 / 1,003")},
 }
-SERVERS = sorted(redis_servers())
 
 pytestmark = pytest.mark.usefixtures("restore_process_state")
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", each_server(others=pytest.mark.matrix))
 def test_scenarios_produce_expected_outcomes(server: str) -> None:
     expected, command = OUTCOMES | SERVER_OUTCOMES.get(server, {}), [*COMMAND, server]
     environment = os.environ | {"OUTBOX_LANES": "payments=4", "CONSUMER_SCHEMA": "other"}  # must be ignored
