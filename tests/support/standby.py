@@ -58,7 +58,10 @@ def hold_back(primary: PostgresServer, standby: PostgresServer) -> None:
 def promote(standby: PostgresServer) -> None:
     """Promote a standby to primary."""
     with psycopg.connect(standby.url, autocommit=True) as there:
-        assert _one(there, "SELECT pg_promote()")
+        # Recovery cancels statements that conflict with it, which would include a waiting pg_promote().
+        conflict = (psycopg.errors.SerializationFailure,)
+        eventually(lambda: _one(there, "SELECT pg_promote(wait => false)"), ignoring=conflict)
+        eventually(lambda: _one(there, "SELECT NOT pg_is_in_recovery()"), ignoring=conflict)
 
 
 def _one(connection: psycopg.Connection, query: str, *parameters: object) -> object:
