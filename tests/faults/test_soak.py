@@ -10,8 +10,8 @@ from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import sabotage
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
-from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.faults.soak.network import Fault
+from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.proof.sabotage import SABOTAGES
 
 
