@@ -19,6 +19,7 @@ from psycopg import Connection
 
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
+from outbox.transport.reports import FailureSummary
 
 _log = logging.getLogger("outbox")
 _loading = threading.Lock()
@@ -75,8 +76,13 @@ class ConsumerExtension(Protocol):
     def count_dead_letters(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
         """Count dead letters by stream and consumer. Scans the table."""
 
-    def count_waiting_events(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
-        """Count retrying and parked events by stream and consumer. Scans the table."""
+    def count_waiting_events(
+        self, connection: Connection[Any], schema: str, limit: int
+    ) -> dict[tuple[str, str], int] | None:
+        """Count retrying and parked events by stream and consumer, up to `limit` per consumer."""
+
+    def failure_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
+        """Summarize waiting events and dead letters by consumer. Reads a bounded number of rows per consumer."""
 
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
@@ -102,7 +108,7 @@ class _MissingExtension:
         return None
 
     ledger_rows = dead_letters = waiting_events = _unreadable
-    count_dead_letters = count_waiting_events = subscriptions = _unreadable
+    count_dead_letters = count_waiting_events = failure_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
         return {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import Any
 
 import typer
@@ -26,6 +27,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty, print_failures
 from consumer.ledger import Ledger, Operations
+from consumer.ledger.inspection import summarize_failures
 from consumer.operations.doctor import examine
 from consumer.operations.filters import parse_selection
 from consumer.settings import ConsumerSettings
@@ -37,14 +39,17 @@ from outbox.cli.commands import (
     TransactionSeconds,
     report,
 )
+from outbox.cli.status_text import problem_lines
 from outbox.doctor import TRANSACTION_SECONDS, Limits
+from outbox.operations.problems import consumer_problems
 from outbox.text.formatting import format_duration, plain
+from outbox.transport.reports import ConsumerStatus
 
 
 def status(name: OptionalName = None, as_json: Json = False, schema: Schema = None) -> None:
     """Summarize a consumer's waiting events and dead letters by reason. Changes nothing.
 
-    Without a name, list the consumers.
+    Problems come first, with their error classes. Without a name, list the consumers.
 
     Also reports whether the dead letter limit has paused the consumer. For that, set CONSUMER_DEAD_LETTER_LIMIT and
     CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
@@ -59,6 +64,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     with open_operations(name, schema) as (connection, operations):
         found = operations.totals(connection)
         explain_empty(connection, operations, len(found))
+        failures = summarize_failures(connection, operations.schema, name)
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
@@ -79,6 +85,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
             f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
             "when they are requeued, discarded or older than that"
         )
+    _print_problems([ConsumerStatus(name, [], failures)])
     for label, reason, count, oldest, due in found:
         verb = "first failed" if label == "waiting" else "was dead-lettered"
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
@@ -94,13 +101,23 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
             found[name] = {"waiting": 0, "dead": 0}
             for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][label] += count
+        consumers = [
+            ConsumerStatus(name, [], summarize_failures(connection, operations.schema, name)) for name in found
+        ]
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
+    _print_problems(consumers)
     for name, totals in found.items():
         typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead")
     if not found:
         typer.echo("no consumer is registered in this schema", err=True)
+
+
+def _print_problems(consumers: Iterable[ConsumerStatus]) -> None:
+    found = [problem for consumer in consumers for problem in consumer_problems(consumer)]
+    for line in problem_lines(sorted(found, key=lambda problem: problem.level != "error")):
+        typer.echo(line)
 
 
 def waiting(

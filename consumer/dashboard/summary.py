@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
-from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
-from outbox.operations.rates import BEHIND_SECONDS, StatusSnapshot, problems, unsealed
+from outbox.operations import GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.problems import DEFAULT_THRESHOLDS, problems
+from outbox.operations.rates import StatusSnapshot, unsealed
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 
@@ -23,6 +25,7 @@ class Topic:
     unsealed_seconds: float | None = None
     streams: list[StreamStatus] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
+    subscribers: list[str] = field(default_factory=list)  # only for a topic on which nothing was ever recorded
 
     @property
     def entries(self) -> int:
@@ -57,6 +60,8 @@ def topics(status: Status) -> list[Topic]:
         by_name[name] = Topic(name, count, age)
     for stream in status.streams:
         by_name.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
+    for name in status.unknown_topics:
+        by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
     for topic in by_name.values():
         topic.groups = [_merge_lanes(groups) for groups in _groups_by_name(topic.streams).values()]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
@@ -109,7 +114,7 @@ class Stage:
         rate: Events per second, or None if not yet known or not measured.
     """
 
-    name: Literal["outbox", "batches", "streams", "consumers", "effects"]
+    name: Literal["outbox", "batches", "streams", "consumers", "failures"]
     count: int | None
     level: Literal["ok", "warning", "error"]
     caption: str
@@ -124,13 +129,13 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
         _batches_stage(overview.status),
         _streams_stage(overview.status, rates.published if rates else None),
         _consumers_stage(overview, sum(rates.applied.values()) if rates else None),
-        _effects_stage(overview.aside),
+        _failures_stage(overview),
     ]
 
 
 def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
     count, age = unsealed(overview), oldest(age for _, age in overview.status.unsealed.values())
-    caption = f"queued, oldest {format_duration(age or 0)}" if count else "no backlog"
+    caption = f"not sealed yet, oldest {format_duration(age or 0)}" if count else "no backlog"
     return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
 
 
@@ -164,15 +169,27 @@ def _consumers_stage(overview: Overview, rate: float | None) -> Stage:
     ages = [group.unacknowledged_seconds for group in groups] + [queue.oldest_ready_seconds for queue in queues]
     age = oldest(ages) or 0
     caption = f"in backlog, oldest {format_duration(age)}" if count else "no backlog"
-    return Stage("consumers", count, "warning" if age > BEHIND_SECONDS else "ok", caption, rate)
+    return Stage("consumers", count, "warning" if age > DEFAULT_THRESHOLDS.max_age_seconds else "ok", caption, rate)
 
 
-def _effects_stage(failures: FailureCounts) -> Stage:
-    if failures.dead is None:
-        return Stage("effects", None, "ok", "dead letters: consumer tables not accessible")
-    dead, waiting = sum(failures.dead.values()), sum((failures.waiting or {}).values())
-    caption = f"dead letters, {waiting:,} awaiting retry" if waiting else "dead letters"
-    return Stage("effects", dead, "warning" if dead else "ok", caption)
+def _failures_stage(overview: Overview) -> Stage:
+    consumers = overview.status.consumers
+    if overview.aside.dead is None and not consumers:
+        return Stage("failures", None, "ok", "unknown: no access to the consumer tables")
+    # The summaries also cover consumers in other databases, but are limited to a number of rows.
+    summarized = Counter[tuple[bool, str]]()
+    counted = Counter[tuple[bool, str]]()
+    for consumer in consumers:
+        for each in consumer.failures:
+            summarized[each.state == "dead", consumer.name] += each.count
+    for is_dead, counts in ((True, overview.aside.dead), (False, overview.aside.waiting)):
+        for (_, name), count in (counts or {}).items():
+            counted[is_dead, name] += count
+    totals = summarized | counted
+    dead = sum(count for (is_dead, _), count in totals.items() if is_dead)
+    waiting = totals.total() - dead
+    caption = f"{waiting:,} waiting, {dead:,} dead" if totals else "no retries or dead letters"
+    return Stage("failures", totals.total(), "warning" if totals else "ok", caption)
 
 
 #: The detail page per finding code. Other findings link to the doctor page.
@@ -180,6 +197,13 @@ DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
     "group-behind": ("topics", "Topics"),
+    "consumer-absent": ("topics", "Topics"),
+    "consumer-stalled": ("topics", "Topics"),
+    "consumer-failing": ("topics", "Topics"),
+    "consumer-retrying": ("topics", "Topics"),
+    "consumer-paused": ("topics", "Topics"),
+    "events-parked": ("topics", "Topics"),
+    "topic-unknown": ("topics", "Topics"),
     "dead-letters": ("dead.consumers", "Dead letters"),
     "jobs-orphaned": ("jobs.overview", "Jobs"),
 }

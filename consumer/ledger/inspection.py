@@ -12,6 +12,7 @@ from typing import Any, LiteralString
 from psycopg import Connection, sql
 
 from outbox.extension import FailureRecord, LedgerRow
+from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary
 
 
 def ledger_rows(
@@ -43,12 +44,59 @@ def waiting_events(connection: Connection[Any], schema: str, event_id: uuid.UUID
 
 def count_dead_letters(connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
     """Count dead letters by stream and consumer. Scans the table."""
-    return _count(connection, schema, "dead_letters")
+    if not _readable(connection, schema, "dead_letters"):
+        return None
+    query = sql.SQL("SELECT stream, consumer, count(*) FROM {} GROUP BY stream, consumer")
+    rows = connection.execute(query.format(sql.Identifier(schema, "dead_letters")))
+    return {(stream, consumer): count for stream, consumer, count in rows}
 
 
-def count_waiting_events(connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
-    """Count retrying and parked events by stream and consumer. Scans the table."""
-    return _count(connection, schema, "message_failures")
+def count_waiting_events(connection: Connection[Any], schema: str, limit: int) -> dict[tuple[str, str], int] | None:
+    """Count retrying and parked events by stream and consumer, up to `limit` each. Scans message_failures_due."""
+    if not _readable(connection, schema, "message_failures"):
+        return None
+    query = sql.SQL("""
+        SELECT stream, name, count(*) FROM unnest(%s::text[]) AS name, LATERAL (
+            SELECT stream FROM {} WHERE consumer = name ORDER BY next_attempt_at LIMIT %s
+        ) AS waiting GROUP BY stream, name
+    """).format(sql.Identifier(schema, "message_failures"))
+    rows = connection.execute(query, (_consumers(connection, schema, "message_failures"), limit))
+    return {(stream, consumer): count for stream, consumer, count in rows}
+
+
+def failure_summaries(connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
+    """Return `summarize_failures` for every consumer that has waiting events or dead letters."""
+    tables = ("message_failures", "dead_letters")
+    if not all(_readable(connection, schema, table) for table in tables):
+        return None
+    names = {name for table in tables for name in _consumers(connection, schema, table)}
+    return {name: summarize_failures(connection, schema, name) for name in sorted(names)}
+
+
+def summarize_failures(connection: Connection[Any], schema: str, consumer: str) -> list[FailureSummary]:
+    """Summarize a consumer's waiting events and dead letters, largest group first.
+
+    Reads at most `SUMMARY_ROWS` rows from each table: the events due first (message_failures_due) and the newest dead
+    letters (dead_letters_time).
+    """
+    query = sql.SQL("""
+        SELECT stream, state, left(cause, 200), count(*), greatest(0, extract(epoch FROM now() - min(since)))::float8,
+               count(*) FILTER (WHERE state = 'dead' AND since > now() - make_interval(secs => %(recent)s))
+        FROM ((
+            SELECT stream, first_failed_at AS since,
+                   CASE WHEN reason <> 'failed' THEN 'parked'
+                        WHEN tries > 0 OR attempts > 0 THEN 'retrying' ELSE 'requeued' END AS state,
+                   CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause
+            FROM {waiting} WHERE consumer = %(consumer)s ORDER BY next_attempt_at LIMIT %(rows)s
+        ) UNION ALL (
+            SELECT stream, created_at, 'dead', coalesce(error_class, reason)
+            FROM {dead} WHERE consumer = %(consumer)s ORDER BY created_at DESC LIMIT %(rows)s
+        )) AS failures
+        GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3
+    """).format(waiting=sql.Identifier(schema, "message_failures"), dead=sql.Identifier(schema, "dead_letters"))
+    parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS}
+    # Not prepared: a plan cached while the tables were empty would scan them.
+    return [FailureSummary(*row) for row in connection.execute(query, parameters, prepare=False)]
 
 
 def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
@@ -92,15 +140,17 @@ def _failures(
         return [FailureRecord(*row) for row in cursor.execute(query, (event_id,))]
 
 
-def _count(connection: Connection[Any], schema: str, table: str) -> dict[tuple[str, str], int] | None:
-    if not _readable(connection, schema, table):
-        return None
-    rows = connection.execute(
-        sql.SQL("SELECT stream, consumer, count(*) FROM {} GROUP BY stream, consumer").format(
-            sql.Identifier(schema, table)
+def _consumers(connection: Connection[Any], schema: str, table: str) -> list[str]:
+    """Return the consumers that have rows in a table, with one index probe each."""
+    query = sql.SQL("""
+        WITH RECURSIVE found AS (
+            SELECT min(consumer) AS name FROM {0}
+            UNION ALL
+            SELECT (SELECT min(consumer) FROM {0} WHERE consumer > name) FROM found WHERE name IS NOT NULL
         )
-    )
-    return {(stream, consumer): number for stream, consumer, number in rows}
+        SELECT name FROM found WHERE name IS NOT NULL
+    """).format(sql.Identifier(schema, table))
+    return [name for (name,) in connection.execute(query)]
 
 
 def _readable(connection: Connection[Any], schema: str, table: str) -> bool:

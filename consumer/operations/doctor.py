@@ -33,6 +33,7 @@ from outbox.doctor import (
     warning,
 )
 from outbox.errors import StreamUnusable
+from outbox.operations.problems import unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
@@ -237,12 +238,7 @@ def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> It
             (i for stream, i in found if i.lanes is not None and stream in streams_of(topic, i.lanes)), None
         )
         if published is None:
-            yield warning(
-                "relay-missing",
-                f"no relay has published topic {topic} to this Redis",
-                "Check that a relay runs with the same REDIS_URL and OUTBOX_KEY_PREFIX, and that events of the topic "
-                "are recorded.",
-            )
+            yield _unpublished(router, consumer, topic)
             continue
         if published.lanes != lanes:
             yield error(
@@ -254,6 +250,19 @@ def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> It
             yield ok("lanes", f"OUTBOX_LANES agrees with the relay about topic {topic}")
         if published.remember_seconds is not None:
             yield _retention(topic, published, settings.ledger_retention_days)
+
+
+def _unpublished(router: Router, consumer: Consumer, topic: str) -> Finding:
+    """Explain why Redis has no events of a topic. Only `outbox status` can see what was recorded."""
+    published = router.streams.scan_topics()
+    if published is not None and not published:
+        return warning(
+            "relay-missing",
+            f"no relay has published {topic} or any other topic to this Redis",
+            "If events were recorded, check that a relay runs with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
+            "Otherwise no action is needed.",
+        )
+    return unknown_topic(consumer.name, topic, {*(published or ())} - {*consumer.topics}, "published")
 
 
 def _retention(topic: str, published: StreamInfo, days: int) -> Finding:

@@ -13,6 +13,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, LeasedRetry, Ledger
+from consumer.ledger.inspection import summarize_failures
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
@@ -22,6 +23,7 @@ from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions, connect, driver_connection
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
+from outbox.transport.reports import FailureSummary
 
 #: Exit code when a handler cannot be interrupted (EX_SOFTWARE in sysexits.h).
 OVERDUE: Final = 70
@@ -149,6 +151,11 @@ class Processor:
             return self._ledger.dead_letters.count_recent(raw, seconds, max_dead), self._ledger.retries.count(
                 raw, max_retries
             )
+
+    def summarize_failures(self) -> list[FailureSummary]:
+        """Summarize the waiting events and dead letters."""
+        with self._autocommit() as raw:
+            return summarize_failures(raw, self._ledger.schema, self._ledger.consumer)
 
     def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)

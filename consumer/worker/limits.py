@@ -7,6 +7,7 @@ import time
 
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
+from consumer.worker.status_report import StatusReporter
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 
@@ -27,6 +28,7 @@ class FailureLimits:
         self._settings = context.settings
         self._observe = context.observe
         self._processor = processor
+        self._reporter = StatusReporter(context, processor.summarize_failures)
         self.timer = Timer()
         self._logged_at = float("-inf")
         self.too_many_dead = self.too_many_retries = False
@@ -44,6 +46,8 @@ class FailureLimits:
             self.too_many_dead, self.too_many_retries = 0 < limit <= dead, waiting >= settings.max_waiting
             self._log_status(before)
             self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
+            reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
+            self._reporter.report(reason, failing=bool(dead or waiting))
         return self.too_many_dead
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
@@ -63,9 +67,11 @@ class FailureLimits:
             )
         if self.too_many_retries:
             _log.error(
-                "consumer %s has paused reading: %d events are scheduled for retry (CONSUMER_MAX_WAITING)",
+                "consumer %s has paused reading: %d events are scheduled for retry (CONSUMER_MAX_WAITING). Inspect "
+                "them with: consumer waiting %s; it resumes when fewer are waiting",
                 name,
                 settings.max_waiting,
+                name,
                 extra={"action": "paused", "reason": "waiting"},
             )
         if not any(now):

@@ -18,9 +18,11 @@ from outbox.cli.commands import (
     report,
 )
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
-from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, status_lines, table_lines
+from outbox.cli.status_text import QUEUE_COLUMNS, check_lines, problem_lines, queue_cells, status_lines, table_lines
 from outbox.doctor import TRANSACTION_SECONDS, Limits, examine
 from outbox.operations import rates as sampling
+from outbox.operations.problems import DEFAULT_THRESHOLDS, Thresholds, problems
+from outbox.transport.reports import SUMMARY_ROWS
 
 
 def doctor(
@@ -43,13 +45,44 @@ def doctor(
 def status(
     schema: Schema = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Print only problems; exit with 1 if events are not flowing.")
+    ] = False,
+    max_age: Annotated[
+        float, typer.Option("--max-age", min=1, metavar="SECONDS", help="How long an event may wait or keep failing.")
+    ] = DEFAULT_THRESHOLDS.max_age_seconds,
+    max_failing: Annotated[
+        int,
+        typer.Option(
+            "--max-failing",
+            min=1,
+            max=SUMMARY_ROWS,
+            metavar="EVENTS",
+            help="Failing events at which a consumer is failing.",
+        ),
+    ] = DEFAULT_THRESHOLDS.max_failing,
 ) -> None:
-    """Show the backlog, streams, consumer groups, and any pauses with their reasons. Read-only.
+    """Show current problems, then the backlog of every stream and consumer. Read-only.
 
-    Example: outbox status --json
+    Problems marked FAIL mean that events are not flowing: Redis is unavailable, a backlog has no relay, a stream is
+    paused, or a consumer is failing, paused, stalled or absent. They affect the exit code only with --check.
+
+    Example: as a monitoring probe: outbox status --check
     """
-    found = operations.status(relay_settings(schema), consumer_schema_name())
-    typer.echo(json.dumps(asdict(found), indent=2) if as_json else "\n".join(status_lines(found)))
+    found = operations.detailed_overview(relay_settings(schema), consumer_schema_name())
+    current = problems(found, Thresholds(max_age, max_failing))
+    if as_json:
+        typer.echo(json.dumps(asdict(found.status) | {"problems": [asdict(each) for each in current]}, indent=2))
+    else:
+        typer.echo(
+            "\n".join(
+                check_lines(current)
+                if check
+                else [*problem_lines(current), *[""] * bool(current), *status_lines(found)]
+            )
+        )
+    if check and any(each.level == "error" for each in current):
+        raise SystemExit(1)
 
 
 def top(
@@ -76,7 +109,7 @@ def top(
     rates = found.rates or sampling.Rates()
     applied = [{"stream": stream, "group": group, "rate": rate} for (stream, group), rate in rates.applied.items()]
     record = {
-        "problems": [asdict(each) for each in sampling.problems(found.found)],
+        "problems": [asdict(each) for each in problems(found.found)],
         "recorded": rates.recorded,
         "published": rates.published,
         "applied": applied,
@@ -92,9 +125,9 @@ def queues(
 
     The consumer is `-` until one opens the queue. Ready jobs are counted by priority (high/normal/low); INCOMPLETE
     means that the relay has yet to publish jobs that Redis lost or never received. Orphaned jobs are running jobs whose
-    claim has expired; another worker reclaims them on its next poll. Waiting jobs and dead letters are counted in the
-    consumer tables (? if those are in another database or schema). Completed, failed and cancelled cover the recent
-    history in Redis, including jobs since requeued or discarded; `dead` is authoritative.
+    claim has expired; another worker reclaims them on its next poll. Waiting jobs and dead letters come from the
+    consumer tables or the consumer's last report (? if neither is available). Completed, failed and cancelled cover the
+    recent history in Redis, including jobs since requeued or discarded; `dead` is authoritative.
 
     To list individual jobs: consumer jobs list QUEUE
 

@@ -6,62 +6,52 @@ from collections.abc import Iterator, Sequence
 from typing import get_args
 
 from outbox import operations
-from outbox.envelope import Priority
-from outbox.store.moves import NOT_ADOPTED
+from outbox.doctor import Finding
+from outbox.envelope import QUEUE_PREFIX, Priority
 from outbox.text.counts import format_count
+from outbox.text.formatting import plain
 
 
-def status_lines(found: operations.Status) -> Iterator[str]:
+def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
+    """Format problems with their remedies, in the layout of the doctor commands."""
+    for problem in problems:
+        yield f"{'FAIL' if problem.level == 'error' else 'warn'}  {problem.code}: {plain(problem.what)}"
+        if problem.do:
+            yield f"      -> {plain(problem.do)}"
+
+
+def check_lines(problems: Sequence[Finding]) -> Iterator[str]:
+    """Format the result of ``status --check``. The first line is the verdict or the most important error."""
+    if all(problem.level != "error" for problem in problems):
+        yield "ok    events are flowing" + (f" ({format_count(len(problems), 'warning')})" if problems else "")
+    yield from problem_lines(problems)
+
+
+def status_lines(overview: operations.Overview) -> Iterator[str]:
     """Format the status as human-readable lines."""
+    found = overview.status
     memory = "?" if found.redis_error else "no limit"
     if found.memory_share is not None:
         memory = f"{found.memory_share:.0%} used"
     relays = "?" if found.relays is None else found.relays
     yield f"relays {relays} · epoch {found.epoch} · batch {found.batch} · Redis memory: {memory}"
-    if found.stale:
-        yield f"PUBLISHING HAS STOPPED: {found.stale}"
-    elif found.moved:
-        yield f"PUBLISHING HAS STOPPED: {NOT_ADOPTED}"
-    elif found.relays == 0 and found.unpublished and not found.redis_error:
-        yield f"NO RELAY IS CONNECTED: {format_count(found.unpublished, 'unpublished event')}. Start one: outbox relay"
     if found.redis_error:
-        yield f"REDIS IS UNAVAILABLE ({found.redis_error}): showing data from PostgreSQL only"
+        yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} not sealed yet (oldest {_seconds(age)})"
+    queues = {QUEUE_PREFIX + queue.queue: queue for queue in overview.queues or ()}
     for stream in found.streams:
         yield ""
-        state = f"PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
-        if found.redis_error and stream.error == found.redis_error:
-            yield f"stream {stream.stream}  batch ? of {stream.batch}  {state}"
-        else:
-            state += f"cannot be used: {stream.error}" if stream.error else ""
-            newest = "-" if stream.published_batch is None else stream.published_batch
-            yield (f"stream {stream.stream}  {stream.entries:,} entries, batch {newest} of {stream.batch}  {state}")
-        if stream.unpublished:
-            yield (
-                f"  {format_count(stream.unpublished, 'event')} not published (oldest "
-                f"{_seconds(stream.unpublished_seconds)})"
+        yield from _stream_lines(stream, found.redis_error)
+        if queue := queues.get(stream.stream):
+            yield "  jobs: " + ", ".join(
+                f"{queue.counts[state]:,} {state}" for state in ("ready", "running", "delayed")
             )
-        if stream.missing:
-            yield f"  entries removed outside the relay: {stream.missing:,}"
-        for group in stream.groups:
-            name = group.name if group.name.isprintable() else repr(group.name)
-            waiting = "?" if group.undelivered is None else f"{group.undelivered:,}"
-            pending = "?" if group.there is None else f"{group.pending:,}"
-            since = f" (oldest {_seconds(group.unacknowledged_seconds)})" if group.unacknowledged else ""
-            orphaned = f", {group.orphaned:,} of them orphaned" if group.orphaned else ""
-            yield (
-                f"  group {name}: {group.unacknowledged:,} not acknowledged{since}, {waiting} undelivered, {pending} "
-                f"pending (oldest {_seconds(group.oldest_pending_seconds)}){orphaned}, acknowledged to batch "
-                f"{group.acked_batch} {_seconds(group.still_seconds)} ago"
-                + _failure_counts(group)
-                + (
-                    ""
-                    if group.there is not False
-                    else "  NOT IN REDIS: start the consumer to recreate the group, or run outbox drop-group"
-                )
-                + (f"  last seen {_seconds(group.idle_seconds)} ago" if group.idle_seconds is not None else "")
-            )
+        yield from map(_group_line, stream.groups)
+    for topic in found.unknown_topics:
+        yield ""
+        yield f"stream {plain(topic)}  nothing recorded yet"
+        yield from (f"  group {plain(each.name)}: subscribed" for each in found.consumers if topic in each.topics)
     if found.side_streams:
         yield ""
     for side in found.side_streams:
@@ -69,8 +59,45 @@ def status_lines(found: operations.Status) -> Iterator[str]:
         pending = "?" if side.entries is None else f"{side.pending:,}"
         yield (
             f"stream {side.stream}  replay for group {side.group}: {entries} entries, {waiting} undelivered, "
-            f"{pending} pending (oldest {_seconds(side.oldest_pending_seconds)})" + _failure_counts(side)
+            f"{pending} pending{_oldest(side.oldest_pending_seconds)}{_failure_counts(side)}"
         )
+
+
+def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
+    state = f"  PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
+    if redis_error and stream.error == redis_error:
+        yield f"stream {stream.stream}  batch ? of {stream.batch}{state}"
+    else:
+        state += "  UNUSABLE" if stream.error else ""
+        entries = "1 entry" if stream.entries == 1 else f"{stream.entries:,} entries"
+        newest = "-" if stream.published_batch is None else stream.published_batch
+        yield f"stream {stream.stream}  {entries}, batch {newest} of {stream.batch}{state}"
+    if stream.unpublished:
+        yield f"  {format_count(stream.unpublished, 'event')} not published{_oldest(stream.unpublished_seconds)}"
+    if stream.missing:
+        yield f"  entries removed outside the relay: {stream.missing:,}"
+    if not stream.groups and not stream.error:
+        yield "  no consumer has read this stream"
+
+
+def _group_line(group: operations.GroupStatus) -> str:
+    name = group.name if group.name.isprintable() else repr(group.name)
+    undelivered = "?" if group.undelivered is None else f"{group.undelivered:,}"
+    pending = "?" if group.there is None else f"{group.pending:,}"
+    since = _oldest(group.unacknowledged_seconds) if group.unacknowledged else ""
+    orphaned = f", {group.orphaned:,} of them orphaned" if group.orphaned else ""
+    if group.there is False:
+        presence = "  NOT IN REDIS"
+    else:
+        presence = "" if group.idle_seconds is None else f"  last seen {_seconds(group.idle_seconds)} ago"
+    return (
+        f"  group {name}: {group.unacknowledged:,} not acknowledged{since}, {undelivered} undelivered, {pending} "
+        f"pending{_oldest(group.oldest_pending_seconds)}{orphaned}{_failure_counts(group)}{presence}"
+    )
+
+
+def _oldest(seconds: float | None) -> str:
+    return "" if seconds is None else f" (oldest {_seconds(seconds)})"
 
 
 QUEUE_COLUMNS = (
@@ -121,7 +148,7 @@ def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatu
         if group.dead
         else ""
     )
-    return (f", {group.waiting:,} awaiting retry" if group.waiting else "") + dead
+    return (f", {group.waiting:,} retrying or parked" if group.waiting else "") + dead
 
 
 def _seconds(value: float | None) -> str:

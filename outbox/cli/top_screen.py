@@ -10,6 +10,7 @@ import select
 import signal
 import sys
 import termios
+import textwrap
 import time
 import tty
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,11 +25,11 @@ from rich.text import Text
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
+from outbox.operations.problems import problems
 from outbox.operations.rates import (
     RESPONSE_TIMEOUT_SECONDS,
     StatusSnapshot,
     outstanding,
-    problems,
     sample_rates,
     take_snapshot,
     unsealed,
@@ -74,17 +75,17 @@ class Screen:
             else []
         )
         if last is None:
-            return Group(*_warnings(alerts or [f"waiting for the servers for {format_duration(age)}"], height))
+            return Group(*_warnings(alerts or [f"waiting for the servers for {format_duration(age)}"], height, width))
         if not alerts and age > 2 * RESPONSE_TIMEOUT_SECONDS:
             alerts = [f"the servers have not responded for {format_duration(age)}"]
-        alerts += [f"{each.what}: {each.do}" for each in problems(last.found)]
+        alerts += [f"{each.what}. {each.do}" for each in problems(last.found)]
         head = [self._title(last), *self._rates(width)]
-        warnings = _warnings(alerts, max(1, (height - len(head)) // 3))
+        warnings = _warnings(alerts, max(1, (height - len(head)) // 2), width)
         rest = height - len(head) - len(warnings)
         queues = _queues(last, width, max(0, rest // 3 if last.found.status.streams else rest))
         streams = _streams(last, width, rest - (queues.row_count + 1 if queues else 0))
         tables: list[RenderableType] = [table for table in (streams, queues) if table]
-        return Group(*head, *warnings, *tables)
+        return Group(head[0], *warnings, *head[1:], *tables)
 
     def _title(self, last: StatusSnapshot) -> Text:
         status = last.found.status
@@ -119,11 +120,17 @@ def _bars(values: Sequence[float]) -> str:
     return "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
 
 
-def _warnings(lines: Sequence[str], limit: int) -> list[Text]:
-    shown = list(lines[:limit])
-    if len(lines) > limit:
-        shown[-1:] = [f"and {len(lines) - limit + 1} more: see `outbox status` and `outbox doctor`"]
-    return [Text(f"! {plain(line)}", style="bold red", no_wrap=True, overflow="ellipsis") for line in shown]
+def _warnings(alerts: Sequence[str], limit: int, width: int) -> list[Text]:
+    """Wrap the alerts into at most `limit` lines. If they do not all fit, the last line counts the omitted ones."""
+    lines: list[str] = []
+    for number, alert in enumerate(alerts):
+        wrapped = textwrap.wrap(plain(alert), max(width, 20), initial_indent="! ", subsequent_indent="  ")
+        room = limit - len(lines) - (number < len(alerts) - 1 and limit > 1)
+        if lines and len(wrapped) > room:
+            lines.append(f"! and {len(alerts) - number} more: see `outbox status`")
+            break
+        lines += wrapped[:room]
+    return [Text(line, style="bold red", no_wrap=True, overflow="ellipsis") for line in lines[:limit]]
 
 
 #: Column priorities. A narrow terminal drops the lowest first.
@@ -191,13 +198,14 @@ def _cells(last: StatusSnapshot, stream: StreamStatus, group: GroupStatus | None
 def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
     """Build a table with one row per queue, most ready jobs first."""
     found, rows = last.found, []
+    groups: dict[tuple[str, str | None], GroupStatus] = {
+        (each.stream, group.name): group for each in found.status.streams for group in each.groups
+    }
     for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
         stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))
-        failures = [
-            _number(None if counts is None else sum(n for (at, _), n in counts.items() if at == stream))
-            for counts in (found.aside.waiting, found.aside.dead)
-        ]
+        group = groups.get((stream, queue.group))
+        failures = [_number(group.waiting), _number(group.dead)] if group else ["-", "-"]
         rows.append(
             [
                 queue.queue,

@@ -3,10 +3,12 @@
 - `models`: result types. Their field names are the keys of the JSON output.
 - `connections`: connections and timeouts for one operation.
 - `stream_status`: the status of streams, consumer groups and replay streams.
+- `consumer_status`: consumers' subscriptions and failures.
 - `queue_status`: the status of job queues.
 - `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
 - `admin`: dropping a consumer group and starting a new epoch.
-- `rates`: event rates and current problems.
+- `rates`: event rates.
+- `problems`: the current problems, derived from a snapshot.
 - `trace`, `trace_report`: locating one event, and describing its progress.
 - `replay`: republishing retained events.
 """
@@ -22,7 +24,7 @@ from outbox.operations.models import (
     Status,
     StreamStatus,
 )
-from outbox.operations.monitoring import failure_counts, overview, redis_memory
+from outbox.operations.monitoring import detailed_overview, failure_counts, overview, redis_memory
 from outbox.operations.queue_status import queues
 from outbox.operations.stream_status import status
 
@@ -34,6 +36,7 @@ __all__ = [
     "ReplayStreamStatus",
     "Status",
     "StreamStatus",
+    "detailed_overview",
     "drop_group",
     "failure_counts",
     "new_epoch",

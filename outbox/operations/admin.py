@@ -42,7 +42,8 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
             streams |= found
             candidates = found
             time.sleep(_DROP_DELAY_SECONDS)  # a relay that has just seen the group may register it again
-    if not streams:
+        reported = transport.reports is not None and transport.reports.delete(name)
+    if not streams and not reported:
         raise SettingsError(f"group {name!r} does not exist; `outbox status` lists the groups")
     return sorted(streams)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from outbox.transport import QueueState
+from outbox.transport.reports import ConsumerStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class GroupStatus:
         still_seconds: Time since `acked_batch` advanced.
         idle_seconds: Time since a member last polled. None if the group has no members.
         there: Whether the group exists in Redis. None if Redis was not queried.
-        dead: Dead letters. None if the consumer tables are in another database or schema.
+        dead: Dead letters. None if the consumer tables are elsewhere and the consumer has not reported.
         waiting: Events waiting for a retry, a handler or an earlier version. None as for `dead`.
         orphaned: A queue's pending jobs with an expired or lost claim; see `QueueStatus`. None if the group is not in
             Redis.
@@ -109,6 +110,8 @@ class Status:
         side_streams: Replay streams with entries, dead letters or waiting events.
         stale: The `StaleRelay` message if this database cannot publish, otherwise None.
         moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
+        consumers: Each consumer's subscriptions and failures, sorted by name.
+        unknown_topics: Topics that a consumer reads but on which nothing was ever recorded.
     """
 
     relays: int | None
@@ -121,6 +124,8 @@ class Status:
     side_streams: list[ReplayStreamStatus]
     stale: str | None = None
     moved: bool = False
+    consumers: list[ConsumerStatus] = field(default_factory=list)
+    unknown_topics: list[str] = field(default_factory=list)
 
     @property
     def unpublished(self) -> int:
@@ -147,7 +152,7 @@ class Overview:
     """A snapshot for periodic monitoring.
 
     Attributes:
-        status: The status, without replay streams.
+        status: The status. Only `detailed_overview` includes replay streams.
         queues: Queue states, or None if Redis is unavailable.
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.

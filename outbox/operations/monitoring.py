@@ -10,12 +10,18 @@ from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
-from outbox.operations.models import FailureCounts, Overview
-from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status, count_failures
+from outbox.operations.models import FailureCounts, Overview, Status
+from outbox.operations.stream_status import (
+    MONITORING_COUNT_LIMIT,
+    STATUS_COUNT_LIMIT,
+    collect_status,
+    count_failures,
+    with_replay_streams,
+)
 from outbox.postgres import connections
 from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, open_transactions, prepared_transactions
-from outbox.transport import Router, queue_of
+from outbox.transport import QueueState, Router, queue_of
 
 
 def failure_counts(
@@ -72,15 +78,37 @@ def overview(
             sizes = store.status.sizes(connection)
             sizes |= consumer_extension().table_sizes(connection, consumer_schema)
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
-            ages = [open_since.seconds for open_since in open_transactions(connection)]
-            ages += [age for _, _, age in prepared_transactions(connection)]
+            oldest = _oldest_transaction_seconds(connection)
             parts = {(each.stream, since[each.stream], each.batch) for each in found.streams if each.stream in since}
             sealed = {
                 stream: events for (stream, _, _), (events, _) in store.batches.range_totals(connection, parts).items()
             }
-        queues = None
-        if not found.redis_error:
-            recorded = [queue_of(stream.stream) for stream in found.streams if is_queue(stream.stream)]
-            with suppress(TransportError):
-                queues = transport.lists.queues(recorded, ended=False)
-        return Overview(found, queues, failures, sizes, max(ages, default=0.0), sealed)
+        return Overview(found, _queues(transport, found), failures, sizes, oldest, sealed)
+
+
+def detailed_overview(settings: RelaySettings, consumer_schema: str = "public") -> Overview:
+    """Return `status` with the other inputs of `outbox.operations.problems`. Omits table sizes, which need locks.
+
+    Raises:
+        SchemaError, psycopg.Error: See `status`.
+    """
+    seconds = DATABASE_TIMEOUT_SECONDS
+    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
+        found, known = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
+        with connections.response_timeout(connection, seconds):
+            failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
+            oldest = _oldest_transaction_seconds(connection)
+        return Overview(with_replay_streams(found, transport, known), _queues(transport, found), failures, {}, oldest)
+
+
+def _oldest_transaction_seconds(connection: Connection) -> float:
+    ages = [transaction.seconds for transaction in open_transactions(connection)]
+    return max([*ages, *(age for _, _, age in prepared_transactions(connection))], default=0.0)
+
+
+def _queues(transport: Router, found: Status) -> list[QueueState] | None:
+    if not found.redis_error:
+        recorded = [queue_of(stream.stream) for stream in found.streams if is_queue(stream.stream)]
+        with suppress(TransportError):
+            return transport.lists.queues(recorded, ended=False)
+    return None

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
+from outbox.operations.consumer_status import reported_counts, stored_consumers
 from outbox.operations.models import QueueStatus
 from outbox.operations.stream_status import count_failures, groups_by_stream
 from outbox.postgres import connections
@@ -30,16 +31,22 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
             recorded = [head.stream for head in store.batches.heads(connection) if is_queue(head.stream)]
             groups = groups_by_stream(store.groups.all(connection))
             dead, waiting = map(_by_queue, count_failures(connection, consumer_schema))
+            local = stored_consumers(connection, consumer_schema)
         markers = transport.markers(recorded) if recorded else {}
+        reports = transport.reports.read() if transport.reports else {}
         statuses = []
         for state in transport.lists.queues(map(queue_of, recorded)):
             stream, kept = QUEUE_PREFIX + state.queue, dict(state.counts)
             delayed, running, _ = (kept.pop(status, 0) for status in ("delayed", "running", "ready"))
             kept.pop("waiting", None)  # PostgreSQL is authoritative for this count
+            consumer = state.group or min(groups.get(stream, ()), default=None)
+            failures = None if dead is None else dead[stream], None if waiting is None else waiting[stream]
+            if consumer in reports and consumer not in local:
+                failures = reported_counts(reports[consumer], stream)
             statuses.append(
                 QueueStatus(
                     state.queue,
-                    state.group or min(groups.get(stream, ()), default=None),
+                    consumer,
                     stream not in markers or isinstance(markers[stream], Marker),
                     state.ready,
                     state.oldest_ready_seconds,
@@ -47,8 +54,8 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
                     state.next_due,
                     running,
                     state.orphaned,
-                    None if waiting is None else waiting[stream],
-                    None if dead is None else dead[stream],
+                    failures[1],
+                    failures[0],
                     kept,
                 )
             )

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from outbox.envelope import is_queue
 from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
+from outbox.operations.consumer_status import (
+    Counts,
+    merge_consumers,
+    published_topics,
+    reported_counts,
+    stored_consumers,
+)
 from outbox.operations.models import GroupStatus, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
-from outbox.relay.streams import check_marker_owners, stale_reason
+from outbox.relay.streams import check_marker_owners, is_other_outbox, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, replay_stream, topic_of
+from outbox.transport.reports import ConsumerStatus
 
 T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
 
-#: Counting limits for unsealed events on demand, unsealed events in monitoring, and replay stream entries. Counting a
-#: million events takes 0.5 s.
+#: Counting limits for unsealed and waiting events on demand and in monitoring, and for replay stream entries. Counting
+#: a million events takes 0.5 s.
 STATUS_COUNT_LIMIT, MONITORING_COUNT_LIMIT, _REPLAY_COUNT_LIMIT = 1_000_000, 100_000, 10_000
 
 #: Placeholder for a stream that was not inspected.
@@ -43,8 +51,13 @@ def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
         found, stored = collect_status(
             store, connection, transport, consumer_schema, DATABASE_TIMEOUT_SECONDS, STATUS_COUNT_LIMIT
         )
-        topics = {topic_of(stream.stream) for stream in found.streams}
-        return replace(found, side_streams=_replay_streams(None if found.redis_error else transport, topics, stored))
+        return with_replay_streams(found, transport, stored)
+
+
+def with_replay_streams(found: Status, transport: Router, stored: _StoredState) -> Status:
+    """Add the replay streams to a result of `collect_status`."""
+    topics = {topic_of(stream.stream) for stream in found.streams}
+    return replace(found, side_streams=_replay_streams(None if found.redis_error else transport, topics, stored))
 
 
 def collect_status(
@@ -59,13 +72,20 @@ def collect_status(
     newest, heads, outbox = with_timeout(
         lambda: (store.batches.newest(connection), store.batches.heads(connection), store.epochs.identity(connection))
     )
+    consumers = with_timeout(lambda: stored_consumers(connection, consumer_schema))
+    recorded = {topic_of(head.stream) for head in heads}
     share, redis_error = None, None
+    reports: Mapping[str, ConsumerStatus] = {}
+    other_topics: Mapping[str, str | None] = {}  # published before the retained batches, or by another outbox
     markers: Mapping[str, Marker | TransportError | None] = {}
     states: Mapping[str, StreamState | TransportError] = {}
     try:
         share = transport.memory_share()
         markers = check_marker_owners(transport, outbox, transport.markers([head.stream for head in heads]))
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
+        reports = transport.reports.read() if transport.reports else {}
+        subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
+        other_topics = published_topics(transport, subscribed - recorded)
     except TransportError as error:
         redis_error = error
     stored = with_timeout(
@@ -73,13 +93,19 @@ def collect_status(
             groups_by_stream(store.groups.all(connection)),
             store.groups.ages(connection),
             store.pauses.all(connection),
-            *count_failures(connection, consumer_schema),
+            *count_failures(connection, consumer_schema, counted),
         )
     )
     relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
     location, unsealed = with_timeout(
         lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, counted))
     )
+    merged = merge_consumers(
+        consumers, reports, {t for t, owner in other_topics.items() if is_other_outbox(owner, outbox)}
+    )
+    stored = replace(stored, reported={each.name: each for each in merged if each.name not in consumers})
+    recorded |= {*unsealed, *other_topics, *map(topic_of, stored.groups)}
+    unknown = set() if redis_error else {topic for consumer in merged for topic in consumer.topics} - recorded
     observed = []
     for head in heads:
         found, state = markers.get(head.stream, redis_error), states.get(head.stream, redis_error or _NOT_INSPECTED)
@@ -102,12 +128,17 @@ def collect_status(
         [],
         stale_reason(markers, epoch),
         location.moved,
+        merged,
+        sorted(unknown),
     ), stored
 
 
-def count_failures(connection: Connection, schema: str) -> list[Mapping[tuple[str, str], int] | None]:
+def count_failures(
+    connection: Connection, schema: str, limit: int = MONITORING_COUNT_LIMIT
+) -> tuple[Counts | None, Counts | None]:
+    """Count the dead letters, and up to `limit` waiting events per consumer."""
     extension = consumer_extension()
-    return [extension.count_dead_letters(connection, schema), extension.count_waiting_events(connection, schema)]
+    return extension.count_dead_letters(connection, schema), extension.count_waiting_events(connection, schema, limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +148,15 @@ class _StoredState:
     groups: Mapping[str, Mapping[str, int]]  # last fully acknowledged batch, by stream and group
     ages: Mapping[tuple[str, str], float]
     pauses: Mapping[str, Pause]
-    dead: Mapping[tuple[str, str], int] | None
-    waiting: Mapping[tuple[str, str], int] | None
+    dead: Counts | None
+    waiting: Counts | None
+    reported: Mapping[str, ConsumerStatus] = field(default_factory=dict)  # consumers whose tables are elsewhere
+
+    def failure_counts(self, stream: str, consumer: str) -> tuple[int | None, int | None]:
+        """Return the consumer's number of dead letters and of waiting events in a stream."""
+        if consumer not in self.reported:
+            return _count(self.dead, stream, consumer), _count(self.waiting, stream, consumer)
+        return reported_counts(self.reported[consumer], stream)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,8 +226,7 @@ def _stream_status(
                 stored.ages.get((stream, name)),
                 group.idle_seconds if group else None,
                 group is not None if observed.responded else None,
-                _count(stored.dead, stream, name),
-                _count(stored.waiting, stream, name),
+                *stored.failure_counts(stream, name),
                 group.orphaned if group else None,
             )
         )
@@ -239,7 +276,7 @@ def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredS
         transport = None
     found = []
     for stream, name in sorted(owners.items()):
-        dead, waiting = _count(stored.dead, stream, name), _count(stored.waiting, stream, name)
+        dead, waiting = stored.failure_counts(stream, name)
         try:
             state = states.get(stream, _NOT_INSPECTED)
             if isinstance(state, TransportError):

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import psycopg
 
-from outbox.errors import AlreadySealed, NotYetSafe, OutboxError, TransportError
+from outbox.errors import AlreadySealed, NotYetSafe, OutboxError, TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.context import Counts, RelayContext
@@ -117,7 +117,9 @@ class Relay:
 
     def _on_failure(self, error: BaseException) -> None:
         self._context.heartbeat.record_failure(outage_reason(error))
-        self._context.disconnect()
+        # Status counts relays by their sessions, so stay connected while only Redis is unavailable.
+        if not isinstance(error, TransportUnavailable):
+            self._context.disconnect()
 
     def _update_heartbeat(self) -> None:
         """Record a completed iteration, and any failing streams, in the heartbeat."""

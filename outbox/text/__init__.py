@@ -2,5 +2,6 @@
 
 * `counts`, `formatting`: counts, durations, errors and untrusted text.
 * `redaction`: removes passwords.
+* `spelling`: suggests corrections for misspelt names.
 * `exceptions`, `row_values`: describe an exception and its causes without row values.
 """

@@ -3,6 +3,7 @@
 * `protocol`, `types`, `naming`: the contract, its data types, and stream names.
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
+* `reports`: consumers' status reports.
 * `memory`: an in-process implementation for tests.
 """
 

@@ -13,6 +13,7 @@ from outbox.transport.protocol import Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds
+from outbox.transport.reports import ConsumerReports
 from outbox.transport.stream import StreamTransport
 from outbox.transport.types import Claim, Delivery, Marker, Part, ServerFacts, Settled, StreamInfo, StreamState, Wait
 
@@ -23,10 +24,11 @@ class Router:
     Args:
         streams: The stream transport.
         lists: The queue transport, on the same servers.
+        reports: The consumers' status reports, on the same servers. Without it, workers do not report.
     """
 
-    def __init__(self, streams: StreamTransport, lists: ListTransport) -> None:
-        self.streams, self.lists = streams, lists
+    def __init__(self, streams: StreamTransport, lists: ListTransport, reports: ConsumerReports | None = None) -> None:
+        self.streams, self.lists, self.reports = streams, lists, reports
 
     @classmethod
     def from_url(
@@ -46,7 +48,9 @@ class Router:
         """
         servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + max_wait_seconds(wait))
         return cls(
-            StreamTransport(servers, prefix, wait), ListTransport(servers, prefix, wait, claim_seconds=claim_seconds)
+            StreamTransport(servers, prefix, wait),
+            ListTransport(servers, prefix, wait, claim_seconds=claim_seconds),
+            ConsumerReports(servers, prefix),
         )
 
     def of(self, stream: str) -> Transport:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 from collections.abc import Callable
 
@@ -12,6 +13,7 @@ from outbox import doctor
 from outbox.cli.commands import report
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer
+from outbox.operations.problems import unknown_topic
 from outbox.store.server import OpenTransaction
 from tests.support.outbox_findings import redis_facts, single
 from tests.support.paths import ROOT
@@ -32,6 +34,7 @@ def findings(source: str) -> set[tuple[str, str]]:
 def test_every_finding_is_explained() -> None:
     files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer").rglob("doctor.py")]
     reported = {pair for file in files for pair in findings(file.read_text())}
+    reported |= findings(inspect.getsource(unknown_topic))
     rows = re.findall(
         r"^\| `([a-z][a-z-]+)` \| ([a-z, ]+) \|", (ROOT / "docs/reference/doctor.md").read_text(), re.MULTILINE
     )

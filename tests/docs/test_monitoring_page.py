@@ -20,6 +20,7 @@ from outbox.cli import top_screen as top
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.transport import QueueState
+from outbox.transport.reports import ConsumerStatus, FailureSummary
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.snippets import shown
 
@@ -70,6 +71,7 @@ def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
         unsealed={"payments": (2162, 11.0)},
         streams=streams,
         side_streams=[],
+        consumers=[ConsumerStatus("wallet", ["customers"], [FailureSummary("customers", "dead", "Reject", 4, 540.0)])],
     )
     counts = {"ready": 2, "running": 1, "delayed": 0}
     queue = QueueState("mail", counts, orphaned=0, oldest_ready_seconds=0.1, next_due=None, group="mailer")

@@ -168,7 +168,7 @@ def history() -> History:
             "batches": 0,
             "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
             "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave,
-            "effects": 14 - 8 * (n < 40) - 5 * (n < 75),
+            "failures": 19 - 8 * (n < 40) - 5 * (n < 75),
         }
         samples.add(numbers, now - 5 * (118 - n))
     return samples

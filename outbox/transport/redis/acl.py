@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from outbox.envelope import is_queue
+from outbox.transport.reports import REPORTS_KEY
 
 _ALWAYS: Final = "info time eval evalsha exists hmget cluster|slots cluster|info asking"
 _INSPECT_STREAMS: Final = "xrange xrevrange xpending xinfo|stream xinfo|groups xinfo|consumers"
@@ -28,6 +29,7 @@ _MODIFY_QUEUES: Final = (
     "publish subscribe unsubscribe"
 )
 _QUEUES: Final = {"relay": _MODIFY_QUEUES, "consumer": _MODIFY_QUEUES, "monitor": _INSPECT_QUEUES}
+_REPORTS: Final = {"relay": "hgetall hdel", "consumer": "hset", "monitor": "hgetall"}
 
 
 def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox") -> list[str]:
@@ -46,12 +48,15 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
     channels = [f"{key_prefix}{{{queue}}}:*" for queue in queues]
     if not topics:
         keys, channels = [f"{key_prefix}{{*"], [f"{key_prefix}{{queue/*"]
+    else:
+        keys.append(key_prefix + REPORTS_KEY)
     if queues or not topics:
         keys.append(f"{key_prefix}queues")
     commands = []
     for kind in _STREAMS:
         allowed = [_ALWAYS] + [_STREAMS[kind]] * (len(queues) < len(topics) or not topics)
         allowed += [_QUEUES[kind]] * (bool(queues) or not topics)
+        allowed.append(_REPORTS[kind])
         rules = [f"~{key}" for key in keys]
         if kind != "monitor":
             rules += [f"&{channel}" for channel in channels]

@@ -20,9 +20,10 @@ from operator import attrgetter
 from typing import Any, Literal
 
 from outbox.errors import GroupLost, TransportError
+from outbox.transport.naming import topic_of
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
-from outbox.transport.redis.replies import raise_unless_recoverable
+from outbox.transport.redis.replies import query_optional, raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import lookup
@@ -48,6 +49,8 @@ _FORGET = Script.of("stream/forget")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
+#: Pages of about 1,000 keys that `StreamTransport.scan_topics` reads per server.
+_SCAN_PAGES = 100
 
 
 class StreamTransport(RelayedTransport):
@@ -279,6 +282,25 @@ class StreamTransport(RelayedTransport):
             if probe[0] in KEY_ACCESS_COMMANDS
         ]
         return list(dict.fromkeys(stream for stream, _ in denied_probes(self._servers, self._key, probes)))
+
+    def scan_topics(self) -> set[str] | None:
+        """Return the published topics and queues that a bounded key scan finds, for diagnostics.
+
+        Returns None if it finds none but is incomplete, because SCAN is denied or the server has too many keys.
+        """
+        streams, complete = set[str](), True
+        for server in self._servers.nodes().values():
+            cursor = b"0"
+            for _ in range(_SCAN_PAGES):
+                reply = query_optional(server, b"SCAN", cursor, b"MATCH", "*{*}:relay", b"COUNT", 1000)
+                cursor, keys = (str(int(reply[0])).encode(), reply[1]) if reply else (b"", [])
+                names = (key.decode(errors="replace").removesuffix("}:relay").partition("{") for key in keys)
+                streams.update(stream for prefix, _, stream in names if prefix == self._prefix)
+                if cursor in (b"", b"0"):
+                    break
+            complete &= cursor == b"0"
+        topics = {topic_of(stream) for stream, owner in self.owners(sorted(streams)).items() if isinstance(owner, str)}
+        return topics if topics or complete else None
 
     def has_group(self, group: str, stream: str) -> bool:
         """Return whether the stream exists and has the group."""

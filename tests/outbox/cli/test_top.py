@@ -56,7 +56,7 @@ def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
     screen.refresh(harness.settings(), "public")
     wide, narrow = render(screen, 150, 24), render(screen, 50, 12)
     assert (len(wide) <= 24, len(narrow) <= 12, max(map(len, narrow)) <= 50) == (True, True, True)
-    assert any(f"{TOPIC} has been paused (memory)" in line for line in wide)
+    assert any(f"{TOPIC} has been paused" in line for line in wide)
     row = next(line.split() for line in wide if line.startswith(f"{TOPIC} "))
     assert row[:4] == [TOPIC, "wallet", "?", "23"], "the largest backlog comes first"
     assert "more" in wide[-1]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from outbox.cli.status_text import status_lines
+from outbox.cli.status_text import problem_lines
 from outbox.doctor import examine
 from outbox.errors import StaleRelay
-from outbox.operations import overview, status
-from outbox.operations.rates import problems
+from outbox.operations import overview
+from outbox.operations.problems import problems
 from outbox.postgres import schema
 from tests.support.outbox_findings import GROUP, finding_for, single
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -89,7 +89,7 @@ def test_reports_a_missing_relay(harness: RelayHarness) -> None:
     harness.write(3)
     found = finding_for(harness, "relay-missing")
     assert (found.level, "outbox relay" in found.do) == ("warning", True)
-    assert "3 unpublished events" in "\n".join(status_lines(status(harness.settings())))
+    assert "3 unpublished events" in "\n".join(problem_lines(problems(overview(harness.settings()))))
     relay = harness.relay()
     drain(relay)
     harness.write()
@@ -122,7 +122,6 @@ def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarne
         assert "outbox new-epoch" in finding_for(other, "stream-unusable").do, "before its relay has begun"
         other.relay().run_once()
         assert "outbox new-epoch" in finding_for(other, "stream-unusable").do
-        assert "outbox new-epoch" in "\n".join(status_lines(status(other.settings())))
         assert "outbox new-epoch" in " ".join(found.do for found in problems(overview(other.settings())))
     harness.redis.hset(f"{harness.key()}:relay", "batch", "7:1:of-a-new-primary")
     with pytest.raises(StaleRelay) as refused:
@@ -130,5 +129,4 @@ def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarne
     relay.close()
     found = finding_for(harness, "stale-relay")
     assert f"{found.what}. {found.do}" == str(refused.value)
-    assert str(refused.value) in "\n".join(status_lines(status(harness.settings())))
     assert problems(overview(harness.settings())) == [found]

@@ -69,7 +69,7 @@ def test_status_without_redis_reports_postgresql_data(harness: RelayHarness) -> 
     assert [(group.name, group.unacknowledged, group.there) for group in stream.groups] == [(GROUP, 25, None)]
     shown = command(harness, "status", REDIS_URL="redis://127.0.0.1:1/0")
     assert shown.returncode == 0, shown.stderr
-    assert "REDIS IS UNAVAILABLE" in shown.stdout
+    assert shown.stdout.startswith("FAIL  redis-unavailable")
     assert f"stream {TOPIC}  batch ? of 3" in shown.stdout
     assert re.search(
         rf"group {GROUP}: 25 not acknowledged \(oldest \d+\.\d s\), \? undelivered, \? pending", shown.stdout
@@ -102,12 +102,8 @@ def test_status_counts_dead_letters_and_retries(harness: RelayHarness) -> None:
     ((*groups,),) = (stream.groups for stream in status(harness.settings()).streams)
     assert {group.name: (group.waiting, group.dead) for group in groups} == {GROUP: (0, 3), "other": (2, 0)}
     shown = command(harness, "status").stdout
-    assert re.search(
-        r"group other: .* ago, 2 awaiting retry  last seen|group other: .* ago, 2 awaiting retry$",
-        shown,
-        re.M,
-    )
-    assert re.search(rf"group {GROUP}: .* ago, 3 dead letters", shown)
+    assert re.search(r"group other: .*, 2 retrying or parked", shown)
+    assert re.search(rf"group {GROUP}: .*, 3 dead letters", shown)
     assert dead("elsewhere") == {GROUP: None, "other": None}
 
 

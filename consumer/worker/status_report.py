@@ -1,0 +1,54 @@
+"""Report the consumer's topics, failures and pause state to Redis, for `outbox status` and the dashboard."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from consumer.worker.context import WorkerContext
+from outbox.errors import StreamUnusable, TransportError
+from outbox.scheduler import Timer
+from outbox.transport import Router
+from outbox.transport.reports import FailureSummary
+
+_log = logging.getLogger("consumer.worker")
+
+#: Interval between reports, and after a failed one. A report also shows that the worker's loop is running.
+_REPORT_SECONDS, _RETRY_SECONDS = 4.0, 30.0
+
+
+class StatusReporter:
+    """Writes the consumer's report. A Redis failure never interrupts processing."""
+
+    def __init__(self, context: WorkerContext, summarize: Callable[[], list[FailureSummary]]) -> None:
+        self._consumer = context.consumer
+        self._reports = context.transport.reports if isinstance(context.transport, Router) else None
+        self._summarize = summarize
+        self._timer = Timer()
+        self._state: tuple[str | None, bool] = (None, False)
+        self._denial_logged = False
+
+    def report(self, paused: str | None, failing: bool) -> None:
+        """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
+
+        Raises:
+            DatabaseUnavailable: PostgreSQL failed.
+        """
+        if self._reports is None or not (self._timer.is_due() or (paused, failing) != self._state):
+            return
+        failures = self._summarize()
+        self._state = paused, failing
+        self._timer.reset(_REPORT_SECONDS)
+        try:
+            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused)
+        except TransportError as error:
+            self._timer.reset(_RETRY_SECONDS)
+            if isinstance(error, StreamUnusable) and not self._denial_logged:
+                self._denial_logged = True
+                _log.warning(
+                    "cannot write the status report of consumer %s, so `outbox status` may miss its failures and "
+                    "pauses: %s. Apply the output of `outbox acl` again",
+                    self._consumer.name,
+                    error,
+                    extra={"action": "status_report_denied"},
+                )

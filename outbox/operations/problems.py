@@ -1,0 +1,315 @@
+"""The current problems, shared by `outbox status`, `outbox top` and the dashboard. The doctor checks configuration.
+
+A check is a function of an `Overview` that queries no server. Level ``error`` means that events are not flowing, and
+fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in `Status`, add a
+check to `_CHECKS`, and list its code in docs/operations/monitoring.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
+from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.operations.models import GroupStatus, Overview
+from outbox.store.moves import NOT_ADOPTED
+from outbox.text.counts import format_count
+from outbox.text.formatting import format_duration
+from outbox.text.spelling import closest_name
+from outbox.transport import queue_of, topic_of
+from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary
+
+#: Backlog age that a routine restart of a relay or consumer stays below.
+_RESTART_SECONDS: Final = 10.0
+#: Age up to which a report's pause state is current. Workers report about every 5 seconds.
+_CURRENT_REPORT_SECONDS: Final = 60.0
+#: Error classes named per problem.
+_MAX_CAUSES: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Thresholds:
+    """When a backlog or failures become a problem.
+
+    Attributes:
+        max_age_seconds: How long an event may wait or keep failing.
+        max_failing: The number of failing events at which a consumer counts as failing, regardless of their age.
+    """
+
+    max_age_seconds: float = 60.0
+    max_failing: int = 10
+
+
+DEFAULT_THRESHOLDS: Final = Thresholds()
+
+
+def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
+    """Return current problems and their remedies: errors first, then in the order of `_CHECKS`."""
+    findings = [finding for check in _CHECKS for finding in check(found, thresholds)]
+    return sorted(findings, key=lambda finding: finding.level != "error")
+
+
+def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
+    """Report a consumer's pause, failing events, dead letters and parked events."""
+    name, noun = consumer.name, "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
+    retrying, parked, dead = (
+        [each for each in consumer.failures if each.state == state] for state in ("retrying", "parked", "dead")
+    )
+    show_waiting, show_dead = f"See the errors: consumer waiting {name}", f"See the errors: consumer dead list {name}"
+    if retrying:
+        what = _describe(retrying, noun, " awaiting retry")
+        if _total(retrying) >= thresholds.max_failing or _oldest(retrying) > thresholds.max_age_seconds:
+            yield error(
+                "consumer-failing", f"consumer {name} is failing with {_causes(retrying)}: {what}", show_waiting
+            )
+        else:
+            yield warning("consumer-retrying", f"consumer {name} failed with {_causes(retrying)}: {what}", show_waiting)
+    if dead:
+        what = _describe(dead, "dead letter")
+        if sum(each.recent for each in dead) >= thresholds.max_failing:
+            yield error("consumer-failing", f"consumer {name} is failing with {_causes(dead)}: {what}", show_dead)
+        else:
+            yield warning("dead-letters", f"consumer {name} has {what}: {_causes(dead)}", show_dead)
+    if _is_paused(consumer):
+        limit = "CONSUMER_MAX_WAITING" if consumer.paused == "waiting" else "CONSUMER_DEAD_LETTER_LIMIT"
+        do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
+        yield error("consumer-paused", f"consumer {name} is paused: it has reached {limit}", do)
+    if parked and _oldest(parked) > thresholds.max_age_seconds:
+        yield warning(
+            "events-parked",
+            f"consumer {name} has {_describe(parked, f'parked {noun}')}: {_causes(parked)}",
+            f"They wait for a handler (no_handler) or an earlier version (gap). List them: consumer waiting {name}",
+        )
+
+
+def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str) -> Finding:
+    """Report a subscription to a topic without events, and suggest the most similar of the `existing` topics."""
+    similar = closest_name(queue_of(topic), (queue_of(each) for each in existing if is_queue(each) == is_queue(topic)))
+    return warning(
+        "topic-unknown",
+        f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
+        (f"Did you mean {similar}? " if similar else "")
+        + "If the name is correct and its producer has not started yet, no action is needed.",
+    )
+
+
+def _total(failures: Sequence[FailureSummary]) -> int:
+    return sum(each.count for each in failures)
+
+
+def _oldest(failures: Sequence[FailureSummary]) -> float:
+    return max(each.oldest_seconds for each in failures)
+
+
+def _describe(failures: Sequence[FailureSummary], noun: str, state: str = "") -> str:
+    count = ("at least " if _total(failures) >= SUMMARY_ROWS else "") + format_count(_total(failures), noun)
+    return f"{count}{state}, oldest {format_duration(_oldest(failures))}"
+
+
+def _causes(failures: Sequence[FailureSummary]) -> str:
+    """Name the most frequent causes, with their counts if there are several."""
+    counts = Counter[str]()
+    for each in failures:
+        counts[each.cause] += each.count
+    if len(counts) == 1:
+        return failures[0].cause
+    named = ", ".join(f"{cause} ({count:,})" for cause, count in counts.most_common(_MAX_CAUSES))
+    return named + (f" and {len(counts) - _MAX_CAUSES} more" if len(counts) > _MAX_CAUSES else "")
+
+
+def _reported_within(consumer: ConsumerStatus, seconds: float) -> bool:
+    return consumer.reported_seconds is not None and consumer.reported_seconds <= seconds
+
+
+def _is_paused(consumer: ConsumerStatus) -> bool:
+    return consumer.paused is not None and _reported_within(consumer, _CURRENT_REPORT_SECONDS)
+
+
+def _source(stream: str) -> str:
+    return f"queue {queue_of(stream)}" if is_queue(stream) else f"topic {topic_of(stream)}"
+
+
+def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    if found.status.redis_error:
+        yield error(
+            "redis-unavailable",
+            f"Redis is unavailable: {found.status.redis_error.removeprefix('Redis: ')}",
+            "Events remain in the outbox. Check that Redis is running and REDIS_URL is correct.",
+        )
+
+
+def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    for consumer in sorted(found.status.consumers, key=lambda consumer: -_total(consumer.failures)):
+        yield from consumer_problems(consumer, thresholds)
+
+
+def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    status = found.status
+    ages = [age for _, age in status.unsealed.values()]
+    ages += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished and not stream.paused]
+    age = max(ages, default=0.0)
+    backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
+    if status.stale:
+        yield error("stale-relay", *split_remedy(status.stale))
+    elif status.moved:
+        yield error("relay-missing", *split_remedy(NOT_ADOPTED))
+    elif status.relays == 0 and status.unpublished:
+        yield error("relay-missing", f"no relay is connected: {backlog}", "Start one: outbox relay")
+    elif status.relays == 0:
+        yield warning("relay-missing", "no relay is connected", "Start one: outbox relay")
+    elif age > thresholds.max_age_seconds and not status.redis_error:
+        yield error(
+            "backlog-old", f"publishing is behind: {backlog}", "Check that a relay is running, and read its log."
+        )
+    elif age > _RESTART_SECONDS and not status.redis_error:
+        yield warning("backlog-old", f"publishing is behind: {backlog}", "Check the relay's log.")
+
+
+def _streams(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    remedies = {
+        "length": "A consumer is slow or stopped. Start it or, if it is decommissioned, run: outbox drop-group NAME",
+        "memory": "Redis is low on memory. Free memory or raise maxmemory.",
+    }
+    for stream in found.status.streams:
+        if stream.paused:
+            yield error(
+                "stream-paused",
+                f"publishing to stream {stream.stream} has been paused for "
+                f"{format_duration(stream.paused_seconds or 0)} by the {stream.paused} limit",
+                remedies.get(stream.paused, ""),
+            )
+        if stream.error and stream.error != found.status.redis_error:
+            what = f"stream {stream.stream} cannot be used: {stream.error}"
+            yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
+
+
+@dataclass(frozen=True, slots=True)
+class _Backlog:
+    """Published work that a consumer has not finished.
+
+    Attributes:
+        idle_seconds: Time since a worker last contacted Redis. None if the group has no workers.
+        progressing: Whether there is evidence that a worker is processing it.
+    """
+
+    consumer: str
+    stream: str
+    count: int
+    seconds: float
+    idle_seconds: float | None
+    progressing: bool
+
+
+def _stream_backlogs(found: Overview, max_age: float) -> Iterator[_Backlog]:
+    # A slow consumer can take minutes to finish a batch, so a recent report also counts as progress.
+    reporting = {
+        (consumer.name, topic)
+        for consumer in found.status.consumers
+        if _reported_within(consumer, max(max_age, _RESTART_SECONDS))
+        for topic in consumer.topics
+    }
+    for stream in found.status.streams:
+        for group in () if is_queue(stream.stream) or stream.error else stream.groups:
+            # Prefer Redis: `unacknowledged` is only as current as the relay's last inspection.
+            count = group.unacknowledged if group.undelivered is None else group.undelivered + group.pending
+            advanced = group.acked_batch > 0 and (group.still_seconds or 0) <= max_age
+            progressing = advanced or (group.name, topic_of(stream.stream)) in reporting
+            age = group.unacknowledged_seconds or 0
+            yield _Backlog(group.name, stream.stream, count, age, group.idle_seconds, progressing)
+
+
+def _queue_backlogs(found: Overview, max_age: float) -> Iterator[_Backlog]:
+    groups: dict[str, GroupStatus] = {each.stream: group for each in found.status.streams for group in each.groups}
+    for queue in found.queues or ():
+        stream = QUEUE_PREFIX + queue.queue
+        idle = groups[stream].idle_seconds if stream in groups else None
+        # Only workers move due jobs to the ready lists, and requeue orphaned ones. Other delayed jobs are no backlog.
+        overdue = (datetime.now(UTC) - queue.next_due).total_seconds() if queue.next_due else 0.0
+        count = queue.counts["ready"] + queue.orphaned + (overdue > 0)
+        age = max(queue.oldest_ready_seconds or 0, overdue, (idle or 0) if queue.orphaned else 0)
+        running = queue.counts["running"] > queue.orphaned  # a long job keeps its worker from polling
+        progressing = running or (idle is not None and idle <= max_age)
+        yield _Backlog(queue.group or "", stream, count, age, 0.0 if running else idle, progressing)
+
+
+def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    max_age = thresholds.max_age_seconds
+    paused = {consumer.name for consumer in found.status.consumers if _is_paused(consumer)}
+    for backlog in (*_stream_backlogs(found, max_age), *_queue_backlogs(found, max_age)):
+        name, idle = backlog.consumer, backlog.idle_seconds
+        grace = min(max_age, _RESTART_SECONDS) if idle is None else max_age
+        if not backlog.count or backlog.seconds <= grace or name in paused:
+            continue
+        queue = is_queue(backlog.stream)
+        what = (
+            f"{format_count(backlog.count, 'job' if queue else 'event')} waiting in "
+            f"{_source(backlog.stream) if queue else f'stream {backlog.stream}'}, "
+            f"oldest {format_duration(backlog.seconds)}"
+        )
+        start = f"Start it or, if it is decommissioned, run: outbox drop-group {name}"
+        if not name:
+            yield error("consumer-absent", f"no consumer is running: {what}", "Start a consumer of this queue.")
+        elif idle is None:
+            yield error("consumer-absent", f"consumer {name} is not running: {what}", start)
+        elif backlog.progressing:
+            do = "Check the consumer's log, and add processes if needed."
+            yield warning("group-behind", f"consumer {name} is behind: {what}", do)
+        elif idle > max_age:
+            yield error("consumer-absent", f"consumer {name} was last seen {format_duration(idle)} ago: {what}", start)
+        else:
+            do = "Check its log and /livez for a hanging handler or an unavailable database."
+            yield error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
+
+
+def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    for stream in found.status.streams:
+        for group in stream.groups:
+            if group.there is False:
+                yield warning(
+                    "group-missing",
+                    f"group {group.name} of stream {stream.stream} is missing from Redis",
+                    "Start the consumer to recreate the group. If it is decommissioned, run: outbox drop-group "
+                    f"{group.name}",
+                )
+    for queue in found.queues or ():
+        if queue.orphaned:
+            yield warning(
+                "jobs-orphaned",
+                f"queue {queue.queue} has {format_count(queue.orphaned, 'orphaned job')} with an expired or lost claim",
+                "Check that a worker is running. It reclaims orphaned jobs automatically.",
+            )
+
+
+def _unknown_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    status = found.status
+    recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
+    for consumer in status.consumers:
+        for topic in consumer.topics:
+            if topic in status.unknown_topics:
+                yield unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
+
+
+def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
+        yield warning(
+            "oldest-transaction",
+            f"a transaction has been open for {format_duration(found.oldest_transaction_seconds)}",
+            "Identify it: outbox doctor",
+        )
+
+
+#: In display order within a level: causes come before their symptoms.
+_CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = (
+    _redis,
+    _failures,
+    _relay,
+    _backlogs,
+    _streams,
+    _groups,
+    _unknown_topics,
+    _transactions,
+)

@@ -1,0 +1,112 @@
+"""Consumers' status reports, which let `outbox status` describe a consumer whose database it cannot read.
+
+The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. Reports are
+advisory: delivery never depends on them. They contain no payloads or error messages.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from typing import Final, Literal
+
+from outbox.errors import StreamUnusable
+from outbox.transport.redis.servers import Servers, answer
+
+#: The key, after the prefix. No topic starts with ``@``.
+REPORTS_KEY: Final = "{@consumers}"
+#: Rows per consumer and table that a summary covers.
+SUMMARY_ROWS: Final = 10_000
+#: Dead letters up to this age count as `FailureSummary.recent`.
+RECENT_SECONDS: Final = 300.0
+
+_WRITE: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
+_READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+
+
+@dataclass(frozen=True, slots=True)
+class FailureSummary:
+    """A consumer's unapplied events that share a stream, state and cause.
+
+    Attributes:
+        state: ``retrying``; ``requeued`` and not attempted yet; ``parked`` for a handler or version; or ``dead``.
+        cause: The exception class, or the reason code if there was no exception.
+        count: A lower bound if the consumer has `SUMMARY_ROWS` waiting events or dead letters.
+        oldest_seconds: Time since the earliest first failure or, for dead letters, the earliest dead-lettering.
+        recent: Dead letters created in the last `RECENT_SECONDS`.
+    """
+
+    stream: str
+    state: Literal["retrying", "requeued", "parked", "dead"]
+    cause: str
+    count: int
+    oldest_seconds: float
+    recent: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerStatus:
+    """A consumer's subscriptions and failures.
+
+    Attributes:
+        topics: Its topics, or its queues as ``queue/NAME``.
+        paused: The limit that has paused it: ``dead_letters`` or ``waiting``.
+        reported_seconds: Time since a worker last reported. None if there is no report.
+    """
+
+    name: str
+    topics: list[str]
+    failures: list[FailureSummary] = field(default_factory=list)
+    paused: str | None = None
+    reported_seconds: float | None = None
+
+
+class ConsumerReports:
+    """Reads and writes the reports. Every method raises `TransportError` if Redis fails."""
+
+    def __init__(self, servers: Servers, prefix: str) -> None:
+        self._servers = servers
+        self._key = prefix + REPORTS_KEY
+
+    def write(self, name: str, topics: Sequence[str], failures: Sequence[FailureSummary], paused: str | None) -> None:
+        """Replace a consumer's report."""
+        text = json.dumps({"topics": list(topics), "failures": [asdict(each) for each in failures], "paused": paused})
+        answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
+
+    def read(self) -> dict[str, ConsumerStatus]:
+        """Return the reports by consumer. Skips malformed ones, and returns none if the ACL denies access."""
+        try:
+            now, flat = answer(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+        except StreamUnusable:
+            return {}
+        reports = {}
+        for name, value in zip(flat[::2], flat[1::2], strict=True):
+            with suppress(ValueError, KeyError, TypeError, OverflowError):
+                reports[name.decode()] = _parse(name.decode(), value, int(now))
+        return reports
+
+    def delete(self, name: str) -> bool:
+        """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
+        try:
+            return bool(answer(self._servers, self._key, (b"HDEL", self._key, name)))
+        except StreamUnusable:
+            return False
+
+
+def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
+    written_at, _, text = value.partition(b" ")
+    age, report = float(max(0, now - int(written_at))), json.loads(text)
+    failures = [
+        FailureSummary(
+            str(each["stream"]),
+            each["state"],
+            str(each["cause"]),
+            int(each["count"]),
+            float(each["oldest_seconds"]) + age,
+            int(each["recent"]) if age < RECENT_SECONDS else 0,
+        )
+        for each in report["failures"]
+    ]
+    return ConsumerStatus(name, list(map(str, report["topics"])), failures, str(report["paused"] or "") or None, age)

@@ -1,0 +1,301 @@
+"""The problems that `outbox status`, `outbox top` and the dashboard report."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import psycopg
+import pytest
+import redis
+from typer.testing import CliRunner, Result
+
+from consumer import Consumer, Reject
+from consumer.cli.application import app as consumer_cli
+from consumer.dashboard.sources import Sources
+from consumer.ledger.inspection import count_waiting_events, failure_summaries
+from consumer.operations.doctor import examine
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import Job, record
+from outbox.cli.application import app as outbox_cli
+from outbox.doctor import Finding
+from outbox.embedded import ValkeyServer
+from outbox.errors import TransportUnavailable
+from outbox.operations import detailed_overview, drop_group, opened, queues, status
+from outbox.operations.problems import Thresholds, problems
+from outbox.postgres import schema
+from outbox.relay import Relay
+from outbox.settings import DashboardSettings
+from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
+from tests.support.dashboard import client, log_in
+from tests.support.probing import refusing_port
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually
+
+StartWorker = Callable[..., Worker]
+
+
+def consumer_settings(harness: RelayHarness, **options: Any) -> ConsumerSettings:
+    urls = {"database_url": harness.database_url, "redis_url": harness.redis_url, "key_prefix": harness.prefix}
+    return ConsumerSettings(**(urls | {"block_seconds": 0.01} | options))
+
+
+@pytest.fixture
+def start_worker(harness: RelayHarness) -> Iterator[StartWorker]:
+    with ExitStack() as stack:
+
+        def start(consumer: Consumer, **options: Any) -> Worker:
+            worker = Worker(consumer, consumer_settings(harness, **options))
+            stack.callback(worker.close)
+            worker.run_once()
+            return worker
+
+        yield start
+
+
+def wallet(error: Exception | None = None, **source: Any) -> Consumer:
+    consumer = Consumer("wallet", **(source or {"topics": [TOPIC]}))
+
+    @(consumer.job if consumer.has_queues else consumer.on)("credited")
+    def credit(event: Any, session: Any) -> None:
+        if error:
+            raise error
+
+    return consumer
+
+
+def record_jobs(harness: RelayHarness, count: int, **options: Any) -> None:
+    with psycopg.connect(harness.database_url) as connection:
+        record(connection, *(Job(queue="mail", type="credited", payload={}, **options) for _ in range(count)))
+
+
+def current(harness: RelayHarness, **thresholds: Any) -> list[Finding]:
+    return problems(detailed_overview(harness.settings()), Thresholds(**thresholds))
+
+
+def levels(findings: list[Finding]) -> dict[str, str]:
+    return {finding.code: finding.level for finding in findings}
+
+
+def run(harness: RelayHarness, *arguments: str, app: Any = outbox_cli, **environment: str) -> Result:
+    urls = {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url, "OUTBOX_KEY_PREFIX": harness.prefix}
+    return CliRunner().invoke(app, list(arguments), env=urls | environment)
+
+
+def age_batches(harness: RelayHarness) -> None:
+    harness.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '5 min'"
+    )
+
+
+@pytest.mark.parametrize("own_database", [False, True])
+@pytest.mark.parametrize("jobs", [False, True])
+def test_failing_consumer_comes_first_everywhere(
+    harness: RelayHarness, start_worker: StartWorker, request: pytest.FixtureRequest, jobs: bool, own_database: bool
+) -> None:
+    url = harness.database_url
+    if own_database:
+        schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
+    record_jobs(harness, 12) if jobs else harness.write(12)
+    drain(harness.relay())
+    source = {"queues": ["mail"]} if jobs else {}
+    worker = start_worker(wallet(ConnectionRefusedError("secret detail"), **source), database_url=url)
+    expected = f"ConnectionRefusedError: 12 {'jobs' if jobs else 'events'}"
+    eventually(lambda: worker.run_once() is not None and any(expected in each.what for each in current(harness)))
+
+    checked, shown = run(harness, "status", "--check"), run(harness, "status")
+    assert (checked.exit_code, shown.exit_code) == (1, 0)
+    for result in (checked, shown, run(harness, "status", app=consumer_cli, DATABASE_URL=url)):
+        assert result.stdout.startswith("FAIL  consumer-failing")
+        assert expected in result.stdout.splitlines()[0]
+    document = json.loads(run(harness, "status", "--json").stdout)
+    assert document["problems"][0]["code"] == "consumer-failing"
+    assert document["streams"][0]["groups"][0]["waiting"] == 12
+    assert [queue.waiting for queue in queues(harness.settings())] == [12] * jobs
+    settings = DashboardSettings(
+        database_url=harness.database_url, redis_url=harness.redis_url, key_prefix=harness.prefix
+    )
+    browser = log_in(client(sources=replace(Sources.from_settings(settings, "public"), findings=list)))
+    eventually(lambda: expected in browser.get("/").text)
+    assert "no retries" not in browser.get("/").text
+    assert b"secret" not in harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet")
+
+
+def test_occasional_failure_is_a_warning_until_it_persists(harness: RelayHarness, start_worker: StartWorker) -> None:
+    harness.write(1)
+    drain(harness.relay())
+    start_worker(wallet(TimeoutError()))
+    assert levels(current(harness)) == {"consumer-retrying": "warning"}
+    assert run(harness, "status", "--check").exit_code == 0
+    assert run(harness, "status", "--check", "--max-failing", "1").exit_code == 1
+    harness.db.execute("UPDATE public.message_failures SET first_failed_at = now() - interval '2 min'")
+    assert levels(current(harness)) == {"consumer-failing": "error"}
+    harness.db.execute("UPDATE public.message_failures SET tries = 0, attempts = 0")
+    assert current(harness) == [], "a requeued dead letter has not failed again yet"
+
+
+def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarness, start_worker: StartWorker) -> None:
+    harness.write(12)
+    drain(harness.relay())
+    worker = start_worker(wallet(Reject("no")), dead_letter_limit=12)
+    expected = {"consumer-failing": "error", "consumer-paused": "error"}
+    eventually(lambda: worker.run_once() is not None and levels(current(harness)) == expected)
+    harness.db.execute("UPDATE public.dead_letters SET created_at = now() - interval '1 hour'")
+    start_worker(wallet(), dead_letter_limit=12)
+    (problem,) = current(harness)
+    assert (problem.code, problem.level, "Reject" in problem.what) == ("dead-letters", "warning", True)
+
+
+def test_summaries_read_a_bounded_number_of_rows(harness: RelayHarness) -> None:
+    harness.db.execute(
+        "INSERT INTO public.message_failures (consumer, stream, stream_id, topic, fields, reason, tries, error_class) "
+        "SELECT CASE WHEN i = 1 THEN 'small' ELSE 'large' END, 't', '1-0', 't', '{}', 'failed', 1, 'OSError' "
+        "FROM generate_series(1, %s) i",
+        (SUMMARY_ROWS + 100,),
+    )
+    summaries = failure_summaries(harness.db, "public") or {}
+    assert {name: each.count for name, (each,) in summaries.items()} == {"large": SUMMARY_ROWS, "small": 1}
+    assert count_waiting_events(harness.db, "public", 50) == {("t", "large"): 50, ("t", "small"): 1}
+    assert "at least 10,000" in current(harness)[0].what
+
+
+def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
+    assert run(harness, "status", "--check").exit_code == 0
+    harness.write(1)
+    checked = run(harness, "status", "--check")
+    assert (checked.exit_code, checked.stdout.split()[1]) == (1, "relay-missing:")
+    drain(harness.relay())
+    assert current(harness) == []
+
+
+def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> None:
+    harness.write(1)
+    drain(first := harness.relay())
+    first.close()
+    eventually(lambda: status(harness.settings()).relays == 0)
+    settings = harness.settings(redis_url=f"redis://127.0.0.1:{refusing_port()}")
+    relay = Relay(settings)
+    with pytest.raises(TransportUnavailable) as raised:
+        relay.run_once()
+    relay._on_failure(raised.value)
+    found = detailed_overview(settings)
+    relay.close()
+    assert (found.status.relays, levels(problems(found))) == (1, {"redis-unavailable": "error"})
+
+
+def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: RelayHarness) -> None:
+    transport = harness.transport()
+    transport.open("wallet", [TOPIC])
+    harness.write(5)
+    drain(harness.relay())
+    assert current(harness) == [], "the consumer may be restarting"
+    age_batches(harness)
+    assert levels(current(harness)) == {"consumer-absent": "error"}
+    transport.read("wallet", "one", [TOPIC], 1, 0.01)
+    assert levels(current(harness)) == {"consumer-stalled": "error"}
+    eventually(lambda: levels(current(harness, max_age_seconds=0.01)) == {"consumer-absent": "error"})
+    harness.redis.hset(
+        harness.prefix + REPORTS_KEY,
+        "wallet",
+        f"{harness.redis.time()[0]} " + json.dumps({"topics": [TOPIC], "failures": [], "paused": None}),
+    )
+    assert levels(current(harness)) == {"group-behind": "warning"}
+
+
+def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
+    harness: RelayHarness, start_worker: StartWorker
+) -> None:
+    harness.write(1)
+    drain(harness.relay())
+    age_batches(harness)
+    start_worker(wallet())
+    assert status(harness.settings()).streams[0].groups[0].unacknowledged == 1
+    assert current(harness) == []
+
+
+def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: StartWorker) -> None:
+    record_jobs(harness, 3, run_at=timedelta(hours=1))
+    drain(harness.relay())
+    age_batches(harness)
+    assert current(harness, max_age_seconds=0.001) == []
+    found = detailed_overview(harness.settings())
+    (queue,) = found.queues or ()
+    overdue = replace(found, queues=[replace(queue, next_due=datetime.now(UTC) - timedelta(minutes=5))])
+    assert levels(problems(overdue)) == {"consumer-absent": "error"}
+    start_worker(wallet(queues=["mail"]))
+    assert current(harness, max_age_seconds=0.001) == []
+
+
+def test_ready_jobs_behind_a_running_job_are_a_warning(harness: RelayHarness) -> None:
+    record_jobs(harness, 3)
+    drain(harness.relay())
+    eventually(lambda: levels(current(harness, max_age_seconds=0.01)) == {"consumer-absent": "error"})
+    with opened(harness.settings()) as (_, _, transport):
+        transport.open("wallet", ["queue/mail"])
+        assert transport.read("wallet", "one", ["queue/mail"], 1, 0.01)
+        assert levels(current(harness, max_age_seconds=0.01)) == {"group-behind": "warning"}
+
+
+@pytest.mark.parametrize("own_database", [False, True])
+def test_misspelt_topic_is_shown_with_a_suggestion(
+    harness: RelayHarness, start_worker: StartWorker, request: pytest.FixtureRequest, own_database: bool
+) -> None:
+    url = harness.database_url
+    if own_database:
+        schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
+    harness.write(1, topic="orders")
+    relay = harness.relay()
+    drain(relay)
+    consumer = wallet(topics=["ordres"])
+    start_worker(consumer, database_url=url)
+    (problem,) = current(harness)
+    assert (problem.code, problem.level, "orders?" in problem.do) == ("topic-unknown", "warning", True)
+    assert "group wallet" in run(harness, "status").stdout
+    assert run(harness, "status", "--check").exit_code == 0
+    findings = {each.code: each for each in examine(consumer, consumer_settings(harness, database_url=url))}
+    assert ("relay-missing" in findings, "orders?" in findings["topic-unknown"].do) == (False, True)
+    harness.write(1, topic="ordres")
+    assert current(harness) == [], "its producer has started"
+
+
+def test_consumers_of_another_outbox_are_omitted(
+    harness: RelayHarness, start_worker: StartWorker, empty_database_url: str
+) -> None:
+    harness.write(1)
+    drain(harness.relay())
+    start_worker(wallet())
+    schema.upgrade(empty_database_url, "outbox")
+    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+        other.write(1, topic="other")
+        drain(other.relay())
+        assert (status(other.settings()).consumers, current(other)) == ([], [])
+
+
+def test_reports_can_be_dropped_and_malformed_ones_are_ignored(harness: RelayHarness) -> None:
+    report = json.dumps({"topics": ["retired"], "failures": [], "paused": None})
+    values = {"retired": f"1 {report}", "a": "x", "b": "1 []", "c": '1 {"failures": [1]}', b"\xff": f"1 {report}"}
+    harness.redis.hset(harness.prefix + REPORTS_KEY, mapping=values)
+    assert [consumer.name for consumer in status(harness.settings()).consumers] == ["retired"]
+    drop_group(harness.settings(), "retired")
+    assert status(harness.settings()).consumers == []
+
+
+def test_denied_report_is_logged_once_and_events_are_applied(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
+) -> None:
+    server = own_valkey()
+    with RelayHarness(database_url, server.url) as harness, redis.Redis.from_url(server.url) as admin:
+        harness.write(2)
+        drain(harness.relay())
+        admin.execute_command("ACL", "SETUSER", "default", "resetkeys", f"~{{{TOPIC}*")
+        worker = Worker(wallet(Reject("no")), consumer_settings(harness))
+        eventually(lambda: worker.run_once() is not None and status(harness.settings()).streams[0].groups[0].dead == 2)
+        worker.run_once()
+        worker.close()
+        assert [getattr(each, "action", "") for each in caplog.records].count("status_report_denied") == 1
+        assert levels(current(harness)) == {"dead-letters": "warning"}
