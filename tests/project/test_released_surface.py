@@ -2,6 +2,7 @@
 
 `released/api.txt` lists each released callable with its parameters and each command with its options.
 `released/names.json` lists the other released names. Add to both files at each release, and never remove an entry.
+Its Redis keys and JSON fields come from running `tests.support.released_scenario` with the release's packages.
 """
 
 import ast
@@ -22,6 +23,7 @@ from consumer.settings import ConsumerSettings
 from outbox.metrics import METRICS
 from outbox.settings import DashboardSettings
 from tests.support.paths import ROOT
+from tests.support.released_scenario import Scenario
 
 RELEASED = Path(__file__).with_name("released")
 NAMES = json.loads((RELEASED / "names.json").read_text())
@@ -93,3 +95,16 @@ def test_released_dashboard_routes_exist():
     rules = app.url_map.iter_rules()
     routes = {f"{method} {re.sub('<.*?>', '*', rule.rule)}" for rule in rules for method in rule.methods}
     assert set(NAMES["routes"]) <= routes
+
+
+@pytest.mark.long
+def test_released_redis_keys_and_json_fields_exist(database_url, redis_url, prefix):
+    scenario = Scenario(database_url, redis_url, prefix)
+    scenario.run()
+    assert set(NAMES["redis_keys"]) - scenario.redis_keys == set()
+    lost = {command: set(fields) - scenario.json_fields[command] for command, fields in NAMES["json_fields"].items()}
+    assert {command: fields for command, fields in lost.items() if fields} == {}
+
+
+def test_every_released_json_command_has_recorded_fields():
+    assert {name for name, options in API.items() if "--json" in options} <= NAMES["json_fields"].keys()

@@ -1,0 +1,166 @@
+"""A short run that exposes the Redis key names and the JSON fields of every command.
+
+It uses only the released API, so the same file can record `tests/project/released/names.json` from a release.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import psycopg
+import redis
+from typer.testing import CliRunner
+
+import consumer.cli
+import outbox.cli
+from consumer import Consumer, Reject, Retry
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import Event, Job, record
+from outbox.relay import Relay
+from outbox.settings import RelaySettings
+from outbox.transport import ListTransport
+
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_HOUR = Retry(first_seconds=3600, longest_seconds=3600)
+
+wallet = Consumer("wallet", topics=["payments", "orders"], retry=_HOUR)
+mailer = Consumer("mailer", queues=["mail"], retry=_HOUR)
+
+
+def _handle(event: Any, _session: Any) -> None:
+    if event.payload["outcome"] == "dead":
+        raise Reject("rejected")
+    if event.payload["outcome"] == "retry":
+        raise ValueError("failed")
+
+
+wallet.on("paid")(_handle)
+mailer.job("send")(_handle)
+
+
+class Scenario:
+    """Leaves events and jobs in every state, then runs the commands on them.
+
+    Attributes:
+        json_fields: The paths of the fields that each command printed, such as ``streams[].name``.
+        redis_keys: Each key as ``name type``, without the prefix and with ``<id>`` for a job ID.
+    """
+
+    def __init__(self, database_url: str, redis_url: str, prefix: str) -> None:
+        self._database_url, self._redis_url, self._prefix = database_url, redis_url, prefix
+        self._settings: dict[str, Any] = {
+            "database_url": database_url,
+            "redis_url": redis_url,
+            "key_prefix": prefix,
+            "lanes": {"orders": 2},
+        }
+        self.json_fields: dict[str, set[str]] = {}
+        self.redis_keys: set[str] = set()
+
+    def run(self) -> None:
+        outcomes = ("applied", "retry", "dead")
+        events = [Event(topic="payments", type="paid", key=each, payload={"outcome": each}) for each in outcomes]
+        jobs = [self._job(each) for each in outcomes]
+        tomorrow = datetime.now(UTC) + timedelta(days=1)
+        unstarted = [self._job(priority=each) for each in ("high", "high", "normal", "low")]
+        unstarted.append(self._job(run_at=tomorrow))
+        with closing(Relay(RelaySettings(**self._settings))) as relay:
+            self._publish(relay, *events, *jobs, Event(topic="orders", type="paid", payload={"outcome": "applied"}))
+            self._consume(wallet, "payments")
+            self._consume(mailer, "queue/mail")
+            self._publish(relay, *unstarted)
+        with closing(ListTransport.from_url(self._redis_url, prefix=self._prefix)) as lists:
+            lists.read("mailer", "busy", ["queue/mail"], 1, 0)
+        self._inspect([event.id for event in events], [job.id for job in (*jobs, *unstarted)])
+        self._command("outbox replay", "--topic", "payments", "--group", "wallet", "--yes")
+        self._command("outbox status")  # now with a replay stream
+        self._read_keys()
+        self._command("consumer jobs cancel", "mailer", unstarted[-1].id)
+        self._command("consumer jobs requeue", "mailer", jobs[-1].id)
+        self._command("consumer dead discard", "wallet", "--all", "--dry-run")
+        self._command("consumer dead requeue", "wallet", "--all", "--dry-run")
+        self._command("consumer dead requeue", "wallet", "--all", "--yes")
+        self._command("consumer dead discard", "wallet", "--all", "--yes")
+        self._command("outbox drop-group", "wallet", "--yes", "--force")
+        with psycopg.connect(self._database_url) as connection:  # a recently seen consumer cannot be deregistered
+            connection.execute("UPDATE consumer_retention SET seen_at = now() - interval '1 day'")
+        self._command("consumer forget", "wallet", "--yes")
+        self._command("outbox new-epoch", "--yes")
+
+    @staticmethod
+    def _job(outcome: str = "applied", **options: Any) -> Job:
+        return Job(queue="mail", type="send", payload={"outcome": outcome}, **options)
+
+    def _publish(self, relay: Relay, *events: Event) -> None:
+        with psycopg.connect(self._database_url) as connection:
+            record(connection, *events)
+        published = 0
+        while published < len(events):
+            published += relay.run_once().published
+
+    def _consume(self, handlers: Consumer, topic: str) -> None:
+        """Run a worker until it has stored the topic's dead letter, which is its last event."""
+        with (
+            closing(Worker(handlers, ConsumerSettings(**self._settings, block_seconds=0.02))) as worker,
+            psycopg.connect(self._database_url, autocommit=True) as connection,
+        ):
+            while not connection.execute("SELECT FROM dead_letters WHERE topic = %s", (topic,)).rowcount:
+                worker.run_once()
+
+    def _inspect(self, events: list[uuid.UUID], jobs: list[uuid.UUID]) -> None:
+        for name in ("migrate", "status", "doctor"):
+            self._command(f"outbox {name}")
+        self._command("outbox top")
+        self._command("outbox queues")
+        for each in (*events, *jobs[:3]):
+            self._command("outbox trace", each, "--payload")
+        self._command("consumer migrate")
+        self._command("consumer status")
+        self._command("consumer doctor", f"{__name__}:wallet")
+        self._command("consumer reconcile", f"{__name__}:wallet", "--grace", "0")
+        self._command("consumer waiting", "wallet")
+        self._command("consumer dead list", "wallet")
+        self._command("consumer dead show", "wallet", events[-1], "--payload")
+        self._command("consumer dead export", "wallet", as_json=False)
+        self._command("consumer jobs list", "mail")
+        self._command("consumer jobs show", "mail", *jobs, "--payload")
+
+    def _command(self, name: str, *arguments: object, as_json: bool = True) -> None:
+        program, *words = name.split()
+        result = CliRunner().invoke(
+            {"outbox": outbox.cli.app, "consumer": consumer.cli.app}[program],
+            [*words, *map(str, arguments), *(["--json"] if as_json else [])],
+            env={
+                "DATABASE_URL": self._database_url,
+                "REDIS_URL": self._redis_url,
+                "OUTBOX_KEY_PREFIX": self._prefix,
+                "OUTBOX_LANES": "orders=2",
+            },
+            catch_exceptions=False,
+        )
+        assert result.stdout, f"{name}: {result.stderr}"
+        self.json_fields.setdefault(name, set()).update(_paths(json.loads(result.stdout)))
+
+    def _read_keys(self) -> None:
+        client: Any = redis.Redis.from_url(self._redis_url, decode_responses=True)
+        with client:
+            for key in client.scan_iter(f"{self._prefix}*"):
+                self.redis_keys.add(f"{_UUID.sub('<id>', key.removeprefix(self._prefix))} {client.type(key)}")
+
+
+def _paths(value: Any, parent: str = "") -> Iterator[str]:
+    if isinstance(value, list):
+        for item in value:
+            yield from _paths(item, f"{parent}[]")
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            path = f"{parent}.{_UUID.sub('<id>', name)}".removeprefix(".")
+            yield path
+            yield from _paths(item, path)
