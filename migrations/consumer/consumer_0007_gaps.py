@@ -13,6 +13,8 @@ def upgrade(schema: str) -> None:
     for statement in STATEMENTS:
         op.execute(statement.replace("{s}", schema))
     op.execute(COPY_GRANTS.replace("{quoted}", schema.replace("'", "''")))
+    for column, comment in COMMENTS.items():
+        op.execute(f"COMMENT ON COLUMN {schema}.{column} IS '{comment}'")
 
 
 def downgrade(schema: str) -> None:
@@ -82,3 +84,14 @@ COPY_GRANTS = """
         END LOOP;
     END $copy_grants$
 """
+#: Replace the comments of existing columns. COMMENT takes SHARE UPDATE EXCLUSIVE, which blocks no reader or writer.
+COMMENTS = {
+    "message_failures.event_id": "The event ID. NULL for a requeued entry that could not be decoded.",
+    "message_failures.attempts": "Failures that count towards the attempt limit.",
+    "message_failures.tries": "All failures. Determines the backoff delay.",
+    "message_failures.starts": "Starts since the last known outcome. Grows if the event crashes its process.",
+    "message_failures.lease": "The lease token of the worker that is retrying the event, valid until next_attempt_at.",
+    "message_failures.past_gap": "Whether an operator allowed the event to skip missing versions.",
+    "dead_letters.fields": "The raw entry, as alternating names and values.",
+    "dead_letters.cut": "Whether fields is truncated, which prevents requeuing.",
+}

@@ -23,6 +23,8 @@ def upgrade(schema: str) -> None:
         refused_at bigint,
         permanent  boolean NOT NULL DEFAULT false
     )""")
+    # COMMENT takes SHARE UPDATE EXCLUSIVE on the view only, which blocks no reader or writer.
+    op.execute(f"COMMENT ON VIEW {schema}.outbox_events IS 'Outbox events with payloads as JSON, or NULL if not JSON.'")
 
 
 def downgrade(schema: str) -> None:
