@@ -107,8 +107,8 @@ def test_missing_database_privileges_are_reported(harness: RelayHarness) -> None
         wanted = [f"{right} on {table}" for table, some in doctor.CONSUMING.items() for right in some.split(", ")]
         assert found.level == "error"
         assert sorted(re.findall(r"[A-Z]+ on \w+", found.what)) == sorted(wanted)
-        for table, rights in doctor.CONSUMING.items():
-            harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
+        for table, privileges in doctor.CONSUMING.items():
+            harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         assert check(harness, "database-rights", database_url=url).level == "ok"
         assert check(harness, "partition-rights", database_url=url).level == "warning"
         assert check(harness, "upkeep-rights", database_url=url).level == "warning"
@@ -120,8 +120,8 @@ def test_missing_database_privileges_are_reported(harness: RelayHarness) -> None
         consume(harness, database_url=url)
         assert harness.one("SELECT count(*) FROM public.processed_messages") == 3, "these privileges suffice"
         assert check(harness, "dead-letters", database_url=url).what.startswith("1 deliveries")
-        for table, rights in doctor.MAINTENANCE.items():
-            harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
+        for table, privileges in doctor.MAINTENANCE.items():
+            harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         assert check(harness, "upkeep-rights", database_url=url).level == "ok"
         found = check(harness, "upkeep-rights", database_url=url, dead_letter_retention_days=30)
         assert found.level == "warning"
@@ -249,7 +249,7 @@ def test_lane_count_is_checked_when_the_first_lane_is_empty(harness: RelayHarnes
 def test_missing_redis_permissions_are_reported(harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     with RelayHarness(harness.database_url, server.url) as restricted:
-        rights = (
+        privileges = (
             "~*",
             "+eval",
             "+evalsha",
@@ -261,7 +261,7 @@ def test_missing_redis_permissions_are_reported(harness: RelayHarness, own_valke
             "+xrange",
             "+hmget",
         )
-        restricted.redis.execute_command("ACL", "SETUSER", "app", "on", ">pw", *rights)
+        restricted.redis.execute_command("ACL", "SETUSER", "app", "on", ">pw", *privileges)
         restricted.redis_url = server.url.replace("redis://", "redis://app:pw@")
         assert check(restricted, "redis-rights").level == "ok"
         assert check(restricted, "redis-info").level == "warning"

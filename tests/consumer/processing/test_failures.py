@@ -274,4 +274,4 @@ def test_loop_continues_only_after_transient_errors() -> None:
     assert _is_retryable(psycopg.OperationalError("refused"))
     assert _is_retryable(psycopg.errors.lookup("25006")("read-only"))
     assert not _is_retryable(psycopg.errors.lookup("42P01")("no table"))
-    assert not _is_retryable(psycopg.errors.lookup("57014")("somebody else's time-out"))
+    assert not _is_retryable(psycopg.errors.lookup("57014")("the handler's own timeout"))

@@ -48,7 +48,7 @@ def test_pending_changes_are_flushed_and_committed(call: CallHandler, engine: sq
 
 def test_database_error_is_attributed_to_its_event(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
-        session.add(Entry(id=1, account="nobody's"))
+        session.add(Entry(id=1, account="unknown"))
 
     with pytest.raises(IntegrityError):
         call(handler)

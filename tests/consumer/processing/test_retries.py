@@ -150,7 +150,7 @@ def test_repeated_failure_logs_are_rate_limited(
     monkeypatch.setattr(repeats, "SECONDS", 0.0)
 
     def call(event: Envelope, _session: Session) -> None:
-        raise (Reject if event.type == "refused" else ConnectionRefusedError)(f"nobody is there, {event.id}")
+        raise (Reject if event.type == "refused" else ConnectionRefusedError)(f"connection refused, {event.id}")
 
     consumer = fails(call, Retry(first_seconds=600))
     consumer.on("refused")(call)

@@ -157,11 +157,11 @@ def scenario(name: str) -> list[Event]:
         newest = [event("newest", payload, version=version) for payload, version in ((None, 2), ("bad", 4), (None, 3))]
         return [*sets, sets[0], *newest, event("newest", key="l", version=1)]
     if name == "others":
-        return [event("ignored"), event("nobody's"), event("misuse"), event("any"), event("nobody's", key=None)]
+        return [event("ignored"), event("unhandled"), event("misuse"), event("any"), event("unhandled", key=None)]
     rng = random.Random(name)
     made: list[Event] = []
     while len(made) < 16:  # a single read, so that both sides get the same batch
-        type = rng.choice(["any", "impatient", "latest", "next", "set", "newest", "ignored", "nobody's", "misuse"])
+        type = rng.choice(["any", "impatient", "latest", "next", "set", "newest", "ignored", "unhandled", "misuse"])
         payload = rng.choice([None, None, None, "flaky", "bad", "reject"])
         if made and rng.random() < 0.2:
             made.append(rng.choice(made))

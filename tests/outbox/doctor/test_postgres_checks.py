@@ -82,8 +82,8 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         assert found.level == "error"
         wanted = [f"{right} on {table}" for table, some in PUBLISHING.items() for right in some.split(", ")]
         assert sorted(found.what.removeprefix("this role lacks ").split(", ")) == sorted(wanted)
-        for table, rights in PUBLISHING.items():
-            harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
+        for table, privileges in PUBLISHING.items():
+            harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         found_all = levels()
         assert found_all["database-rights"].level == "ok"
         assert (found_all["upkeep-rights"].level, found_all["partition-rights"].level) == ("warning", "warning")
@@ -93,12 +93,14 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         relay = harness.relay(database_url=url)
         assert relay.run_once().published == 1, "these privileges suffice for publishing"
         relay.close()
-        for table, rights in MAINTENANCE.items():
-            harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
+        for table, privileges in MAINTENANCE.items():
+            harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         with harness.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")
             everything = Window(BEGINNING, harness.one("SELECT pg_current_snapshot()::text"), 0, False)
-            assert Store().retention.delete_from_default(connection, everything, 0, 10) == 1, "these rights are enough"
+            assert Store().retention.delete_from_default(connection, everything, 0, 10) == 1, (
+                "these privileges are enough"
+            )
         for table in ("outbox", "outbox_default"):
             harness.db.execute(f"ALTER TABLE public.{table} OWNER TO {role}")
         harness.db.execute(f"GRANT pg_read_all_stats TO {role}; GRANT CREATE ON SCHEMA public TO {role}")
@@ -122,8 +124,8 @@ def test_unreadable_consumer_schema_is_skipped(harness: RelayHarness) -> None:
     schema.upgrade(harness.database_url, "consumer", schema="theirs")
     harness.db.execute(f"CREATE ROLE {role} LOGIN")
     try:
-        for table, rights in PUBLISHING.items():
-            harness.db.execute(f"GRANT {rights} ON public.{table} TO {role}")
+        for table, privileges in PUBLISHING.items():
+            harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         settings = harness.settings(database_url=url)
         for grant in ("SELECT", f"GRANT USAGE ON SCHEMA theirs TO {role}"):
             harness.db.execute(grant)

@@ -73,9 +73,9 @@ def test_traces_each_stage_from_recorded_to_applied(harness: RelayHarness) -> No
     transport.read("other", "one", [TOPIC], 100, 0.01)
     (group,) = trace_event(harness, event_id).groups
     assert (group.state, group.by, group.count) == ("pending", "one", 1)
-    harness.redis.xgroup_create(harness.key(), b"\xffstranger", "0")
+    harness.redis.xgroup_create(harness.key(), b"\xffexternal", "0")
     assert [group.state for group in trace_event(harness, event_id).groups] == ["pending", "undelivered"]
-    harness.redis.xgroup_destroy(harness.key(), b"\xffstranger")
+    harness.redis.xgroup_destroy(harness.key(), b"\xffexternal")
     transport.drop_group("other", TOPIC)
 
     consume(harness, lambda event, session: None)

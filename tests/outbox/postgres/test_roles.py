@@ -204,7 +204,7 @@ REFUSED = {
         "read the outbox": "SELECT data FROM public.outbox",
         "record": "INSERT INTO public.outbox (event_id, topic, type, data) VALUES (gen_random_uuid(), 'a', 'a', '')",
         "seal": "DELETE FROM public.outbox_batch",
-        "touch what nobody gave it": "SELECT FROM public.wallet",
+        "read a table without a grant": "SELECT FROM public.wallet",
     },
     "operator": {
         "read business tables": "SELECT FROM public.wallet",

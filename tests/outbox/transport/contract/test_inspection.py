@@ -159,12 +159,12 @@ def test_trimmed_entries_of_republished_batch_are_missing(server: Server) -> Non
 def test_externally_recreated_stream_has_no_marker(server: Server) -> None:
     """The number of external entries makes no difference."""
     publish_batches(server, 1, 2)
-    server.add("a", {b"a": b"stranger's"})
+    server.add("a", {b"a": b"external"})
     assert server.transport.markers(["a"]) == {"a": marker(2)}
     for first in ("1-1", "*"):
         server.raw.delete(server.key("a"))
         for number in range(8):
-            server.raw.xadd(server.key("a"), {b"a": b"stranger's"}, first if number == 0 else "*")
+            server.raw.xadd(server.key("a"), {b"a": b"external"}, first if number == 0 else "*")
             assert server.transport.markers(["a"]) == {"a": None}
 
 
@@ -332,7 +332,7 @@ def test_memory_share(server: Server) -> None:
 
 def test_exhausted_stream_id_error_names_remedy(server: Server) -> None:
     publish_batches(server, 1, 2)
-    server.raw.xadd(server.key("a"), {"by": "a stranger"}, id="18446744073709551615-18446744073709551615")
+    server.raw.xadd(server.key("a"), {"by": "external"}, id="18446744073709551615-18446744073709551615")
     for _ in range(2):
         refused, other = server.transport.publish([part(3, marker(2)), part(3, stream="b")])
         assert isinstance(refused, StreamUnusable)

@@ -164,7 +164,7 @@ def test_existing_group_does_not_affect_first_batch(backend: Any) -> None:
 
 def test_external_entries_preserve_marker(backend: Any) -> None:
     backend.transport.publish([part(1)])
-    published(backend, "stranger")
+    published(backend, "external")
     assert backend.transport.markers(["a"]) == {"a": marker(1)}
     assert backend.transport.publish([part(2, marker(1))]) == [marker(2)]
 

@@ -65,7 +65,15 @@ def test_stream_deletion_fails_blocked_read(backend: Any) -> None:
 
 @pytest.mark.parametrize(
     "loss",
-    ["stream", "marker", "remade with a group", "remade by a stranger", "remade later", "garbled marker", "older dump"],
+    [
+        "stream",
+        "marker",
+        "recreated with a group",
+        "recreated by an external client",
+        "recreated later",
+        "garbled marker",
+        "older dump",
+    ],
 )
 def test_a_stream_that_lost_entries_counts_as_having_no_marker(server: Server, loss: str) -> None:
     server.transport.publish([part(1, events=2)])
@@ -77,12 +85,12 @@ def test_a_stream_that_lost_entries_counts_as_having_no_marker(server: Server, l
     match loss:
         case "marker":
             server.raw.delete(metadata_key)
-        case "remade with a group":
+        case "recreated with a group":
             server.transport.open(GROUP, ["a"])
-        case "remade by a stranger":
+        case "recreated by an external client":
             for n in range(5):
                 server.raw.xadd(key, {"data": "x"}, id=f"5-{n + 1}")
-        case "remade later":  # detectable only by the entry count
+        case "recreated later":  # detectable only by the entry count
             for _ in range(2):
                 server.raw.xadd(key, {"data": "x"})
         case "garbled marker":

@@ -231,7 +231,7 @@ def test_a_queue_that_cannot_be_used_hides_no_other(backend: Queue, caplog: pyte
 
 def test_foreign_ids_hide_no_job(backend: Queue) -> None:
     (job_id,) = add(backend, job())
-    backend.raw.rpush(f"{backend.key(MAIL)}:ready:normal", "a stranger's", b"\xff\xfe")
+    backend.raw.rpush(f"{backend.key(MAIL)}:ready:normal", "external", b"\xff\xfe")
     backend.transport.ack(GROUP, take(backend), [FAILED])
     assert backend.transport.queues()[0].counts["failed"] == 3
     assert [str(state.id) for state in backend.transport.jobs("mail", "failed")] == [job_id]

@@ -135,7 +135,7 @@ def test_a_key_of_another_type_is_named_and_loses_no_job(backend: Queue, end: st
     transport.publish([batch(jobs)])
     key = f"{backend.key(MAIL)}:{end}" if end != "job" else f"{backend.key(MAIL)}:job:{ids(jobs[:1])[0]}"
     backend.raw.delete(key)
-    backend.raw.set(key, "a stranger's")
+    backend.raw.set(key, "external")
     before = contents(backend)
     if end != "job":
         for call in (
