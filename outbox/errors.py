@@ -195,6 +195,37 @@ class StaleRelay(OutboxError):
         self.epoch = epoch
 
 
+class StaleConsumer(OutboxError):
+    """The consumer's database lacks commits that its group has acknowledged, and may not take over yet.
+
+    To do: nothing after a restore, because the consumer takes over once the workers on the previous database have
+    stopped. Give a copy, such as a staging database, its own ``REDIS_URL`` or ``OUTBOX_KEY_PREFIX``.
+
+    Attributes:
+        consumer: The consumer's name.
+        is_copy: Workers on another database were seen processing the same streams.
+        is_permanent: The conflict lasted so long that only ``consumer adopt`` ends the refusal.
+    """
+
+    retryable = True
+
+    def __init__(self, consumer: str, *, is_copy: bool, is_permanent: bool = False) -> None:
+        message = (
+            f"the database of consumer {consumer} lacks commits that its group has acknowledged; "
+            "it takes over once the workers on the previous database have been inactive for CONSUMER_TAKEOVER_SECONDS"
+        )
+        if is_copy:
+            message = (
+                f"this database is refused as a copy: consumer {consumer} reads the same streams with another "
+                "database. Give a copy its own REDIS_URL or OUTBOX_KEY_PREFIX. If this database replaces the other, "
+                f"stop the consumers of the other{f' and run: consumer adopt {consumer}' if is_permanent else ''}"
+            )
+        super().__init__(message)
+        self.consumer = consumer
+        self.is_copy = is_copy
+        self.is_permanent = is_permanent
+
+
 class AlreadySealed(OutboxError):
     """Another relay sealed this batch number first, or a pooler switched servers.
 

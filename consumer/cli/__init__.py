@@ -4,7 +4,7 @@
 * `setup`: ``migrate`` and ``roles``.
 * `services`: ``run``.
 * `monitoring`: ``status``, ``waiting`` and ``doctor``.
-* `recovery`: ``reconcile`` and ``forget``.
+* `recovery`: ``reconcile``, ``adopt`` and ``forget``.
 * `dead_letters`, `jobs`: the subcommands of ``dead`` and ``jobs``.
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
 """

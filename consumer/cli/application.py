@@ -30,7 +30,7 @@ def _add_help_section(title: str, *commands: Callable[..., None]) -> None:
 _add_help_section("Setup", setup.migrate, setup.roles)
 _add_help_section("Services", services.run)
 _add_help_section("Monitoring", monitoring.status, monitoring.waiting, monitoring.doctor)
-_add_help_section("Recovery", recovery.reconcile, recovery.forget)
+_add_help_section("Recovery", recovery.reconcile, recovery.adopt, recovery.forget)
 for _group in (dead_letters.app, jobs.app):
     app.add_typer(_group, rich_help_panel="Dead letters and jobs")
 

@@ -1,4 +1,4 @@
-"""The ``reconcile`` and ``forget`` commands."""
+"""The ``reconcile``, ``adopt`` and ``forget`` commands."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import typer
 from consumer.cli.loading import load_or_report
 from consumer.cli.options import Schema, Target, load_settings
 from consumer.ledger import Ledger
+from consumer.ledger.checkpoints import Checkpoints
 from consumer.operations.reconcile import Report
 from consumer.operations.reconcile import reconcile as compare
 from outbox import operations
@@ -39,6 +40,14 @@ from outbox.text.formatting import format_duration
 _INACTIVE_SECONDS = 3600.0
 #: Keeps date subtraction within the range of datetime.
 _MAX_DAYS = 365_000
+
+_Name = Annotated[
+    str,
+    typer.Argument(
+        metavar="NAME", help="The consumer's name, as shown by `consumer doctor`.", autocompletion=completion.consumers
+    ),
+]
+_Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 
 
 def reconcile(
@@ -149,19 +158,31 @@ def _json(report: Report) -> Iterator[str]:
     yield "}"
 
 
-def forget(
-    name: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME",
-            help="The consumer's name, as shown by `consumer doctor`.",
-            autocompletion=completion.consumers,
-        ),
-    ],
-    schema: Schema = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
-    as_json: Json = False,
-) -> None:
+def adopt(name: _Name, schema: Schema = None, yes: _Yes = False, as_json: Json = False) -> None:
+    """Allow a database that was refused as a copy to replace the one that a consumer used before.
+
+    Its workers take over once those on the other database have stopped, and request the events that it lacks. A restore
+    or failover does not need this command.
+
+    Example: consumer adopt wallet
+    """
+    reject_json_prompt(as_json and not yes)
+    if not (yes or confirmed(f"Let this database take over the streams of consumer {name}?")):
+        raise typer.Abort
+    settings = load_settings(schema)
+    with connections.connect(settings.database_url.get_secret_value(), "consumer adopt", autocommit=True) as connection:
+        schemas.check_revision(connection, "consumer", settings.schema_name)
+        was_refused = Checkpoints(name, settings.schema_name).clear_refusal(connection)
+    if not was_refused:
+        raise SettingsError(
+            f"this database is not refused for consumer {name!r} in schema {settings.schema_name!r}; "
+            "check the name and DATABASE_URL"
+        )
+    message = f"this database takes over for consumer {name} once the workers on the other database have stopped"
+    typer.echo(json.dumps({"consumer": name, "adopted": True}) if as_json else message)
+
+
+def forget(name: _Name, schema: Schema = None, yes: _Yes = False, as_json: Json = False) -> None:
     """Deregister a decommissioned consumer so that it no longer blocks ledger cleanup.
 
     See ledger-keeps in `consumer doctor`. Its dead letters and waiting events remain, as do rows that other consumers

@@ -6,6 +6,7 @@
 * `dead_letters`: permanent failures (``dead_letters``).
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
 * `gaps`: events that the consumer group will not deliver (``consumer_gaps``).
+* `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `session`: settings and identity of the database session.
 * `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
 * `inspection`: read-only queries for the outbox commands.

@@ -7,7 +7,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import sqlalchemy
 
@@ -24,6 +24,9 @@ from consumer.processing.transactions import Transactions, connect, driver_conne
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
 from outbox.transport.reports import FailureSummary
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 #: Exit code when a handler cannot be interrupted (EX_SOFTWARE in sysexits.h).
 OVERDUE: Final = 70
@@ -156,6 +159,22 @@ class Processor:
         """Summarize the waiting events and dead letters."""
         with self._autocommit() as raw:
             return summarize_failures(raw, self._ledger.schema, self._ledger.consumer)
+
+    def query(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """Call an idempotent ledger function in autocommit mode.
+
+        It is repeated once on a new connection, because a handler's session settings may be why it failed.
+        """
+        connected = False
+        try:
+            with self._autocommit() as raw:
+                connected = True
+                return work(raw, *args, **kwargs)
+        except DatabaseUnavailable:
+            if not connected:
+                raise
+        with self._autocommit() as raw:
+            return work(raw, *args, **kwargs)
 
     def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)

@@ -4,6 +4,8 @@
 - `subscription`: streams, consumer groups and checks against the relay's settings.
 - `fetcher`: alternates between `reader` (with `prefetch`), `reclaim` and `retries`, subject to `limits`.
 - `held`, `claims`: ownership, renewal, acknowledgement and release of deliveries.
+- `checkpoints`, `takeover`: detect a restored or copied database.
+- `background`: periodic tasks that continue during a handler call.
 - `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
 - `slow_handlers`: logs handler calls that approach the liveness limit.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.

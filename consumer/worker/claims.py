@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from consumer.worker.background import BackgroundTask
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
 
@@ -43,18 +44,13 @@ class Claims:
     ) -> None:
         self._transport, self._group, self._process_name, self._held = transport, group, process_name, held
         self._interval_seconds = claim_seconds / _RENEWALS
-        self._thread: threading.Thread | None = None
-        self._thread_lock = threading.Lock()
+        self._renewal = BackgroundTask("renew-claims", self._interval_seconds, lambda: bool(held()), self._try_renewal)
         self._request_lock = threading.Lock()  # prevents renewing a delivery that was just released
-        self._closed = threading.Event()
         self._lost: set[tuple[str, str]] = set()
 
     def keep(self) -> None:
         """Renew claims until no deliveries are held."""
-        with self._thread_lock:
-            if self._thread is None or not self._thread.is_alive():  # threads do not survive a fork
-                self._thread = threading.Thread(target=self._renew_all, name="renew-claims", daemon=True)
-                self._thread.start()
+        self._renewal.start()
 
     def release(self, deliveries: Sequence[Delivery]) -> None:
         """Release deliveries immediately. `held` must no longer return them, unless `close` was called.
@@ -67,32 +63,26 @@ class Claims:
 
     def close(self) -> None:
         """Stop renewing claims."""
-        self._closed.set()
+        self._renewal.close()
 
-    def _renew_all(self) -> None:
-        delay = self._interval_seconds
-        while not self._closed.wait(delay):
-            with self._thread_lock:
-                if not self._held():
-                    self._thread = None
-                    return
-            try:
-                self._renew()
-                delay = self._interval_seconds
-            except Exception as error:
-                delay = min(self._interval_seconds, _RETRY_SECONDS)
-                if not self._closed.is_set():
-                    _log.log(
-                        logging.DEBUG if isinstance(error, TransportError) else logging.ERROR,
-                        "cannot renew claims; will retry: %s",
-                        error,
-                        extra={"action": "not_renewed"},
-                        exc_info=None if isinstance(error, TransportError) else error,
-                    )
+    def _try_renewal(self) -> float | None:
+        try:
+            self._renew()
+        except Exception as error:
+            if not self._renewal.is_closed:
+                _log.log(
+                    logging.DEBUG if isinstance(error, TransportError) else logging.ERROR,
+                    "cannot renew claims; will retry: %s",
+                    error,
+                    extra={"action": "not_renewed"},
+                    exc_info=None if isinstance(error, TransportError) else error,
+                )
+            return min(self._interval_seconds, _RETRY_SECONDS)
+        return None
 
     def _renew(self) -> None:
         with self._request_lock:
-            if self._closed.is_set():
+            if self._renewal.is_closed:
                 return
             requested = self._held()
             renewed = {_name(d) for d in self._transport.renew(self._group, self._process_name, requested)}

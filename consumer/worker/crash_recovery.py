@@ -61,6 +61,7 @@ def recover(
     name: str,
     streams: Sequence[str],
     recovered: RecoveredDeliveries,
+    acknowledge: Callable[[Sequence[Item]], None],
 ) -> None:
     """Take over a crashed worker's deliveries.
 
@@ -82,7 +83,7 @@ def recover(
             for delivery in [d for d in left if _name(d) in crash.deliveries]:
                 left.remove(delivery)
                 if item := _record_crash(processor, delivery, recovered):
-                    transport.ack(group, [delivery], *([[item.settled]] if is_queue(stream) else []))
+                    acknowledge([item])
         _take_over(crash, left, lambda batch: transport.inherit(group, name, crash.name, batch), recovered)
     if recovered.unaffected or recovered.suspects:
         _log.info(
@@ -193,6 +194,7 @@ class CrashRecovery:
                     self._name,
                     self._subscription.streams,
                     recovered,
+                    self._held.acknowledge_items,
                 )
             finally:
                 self._held.fetched += recovered.unaffected

@@ -13,6 +13,7 @@ import socket
 import threading
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Literal
 
 import sqlalchemy
@@ -23,6 +24,7 @@ from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
+from consumer.worker.checkpoints import Checkpointer
 from consumer.worker.context import WorkerContext
 from consumer.worker.crash_recovery import CrashRecovery
 from consumer.worker.fetcher import Fetcher
@@ -33,7 +35,7 @@ from consumer.worker.maintenance import Maintenance
 from consumer.worker.progress import ProgressReporter
 from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.subscription import Subscription
-from outbox.errors import DatabaseUnavailable, SettingsError, TransportError, TransportUnavailable
+from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.postgres import connections
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Observer, guarded
@@ -131,7 +133,11 @@ class Worker:
             durable_commits=settings.durable_commits,
         )
         self._state.begin(self._name)
-        self._held = held = HeldDeliveries(context, self._processor)
+        self._checkpointer = Checkpointer(
+            context, self._processor, subscription.streams, lambda: bool(self._held.running), lambda: None
+        )
+        self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
+        held = self._held
         self._claims = held.claims
         self._fetcher = Fetcher(context, self._processor, subscription, self._sizer, held, suspects=suspects)
         self._groups = GroupRunner(context, self._processor, self._sizer, held, self._fetcher, progress)
@@ -208,6 +214,7 @@ class Worker:
         if os.getpid() != self._process_id:
             return
         self._claims.close()
+        self._checkpointer.keepalive.close()
         self._processor.reporter.summarize(immediately=True)
         try:
             if not self._redis_unavailable:  # avoids another timeout during shutdown
@@ -223,8 +230,9 @@ class Worker:
 
     def _leave_groups(self) -> None:
         """Acknowledge finished deliveries, release the rest, and leave the consumer groups."""
-        self._held.acknowledge()
-        self._held.release(self._held.all())
+        with suppress(DatabaseUnavailable, StaleConsumer):  # without a checkpoint, they are released instead
+            self._held.acknowledge()
+        self._held.release_all()
         if self._subscription.opened:
             self._subscription.remove_workers([self._name])
 
@@ -251,14 +259,18 @@ class Worker:
         Raises:
             TransportError: Redis failed.
             DatabaseUnavailable: PostgreSQL failed; the deliveries are kept for the next call.
+            StaleConsumer: The database was restored or is a copy, and may not take over yet.
             SchemaError, SettingsError: See `run`.
         """
         self._refuse_fork()
         try:
             self._redis_unavailable = False
             return self._iterate()
-        except TransportUnavailable:
-            self._redis_unavailable = True
+        except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
+            self._redis_unavailable = isinstance(error, TransportUnavailable)
+            self._checkpointer.timer.trigger()  # either server may come back with an earlier state
+            if isinstance(error, StaleConsumer):
+                self._held.release_all()
             raise
 
     def _iterate(self) -> Counter[Outcome]:
@@ -267,6 +279,7 @@ class Worker:
         if self._stopping.is_set():
             return Counter()
         self._maintenance.run_due()
+        self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged))
         self._crash_recovery.run_due()
         self._held.acknowledge()
         if not self._held.fetched:
@@ -277,6 +290,7 @@ class Worker:
             self._sizer.record_read(self._held.fetched)
         if not self._held.fetched or self._stopping.is_set():
             return Counter()
+        self._checkpointer.keepalive.start()
         return self._groups.run()
 
     def _reclaim_jobs(self) -> None:
@@ -297,4 +311,4 @@ def _prepare_threshold(settings: ConsumerSettings) -> int | Literal["direct"] | 
 
 
 def _is_retryable(error: BaseException) -> bool:
-    return isinstance(error, TransportError | DatabaseUnavailable) or is_database_unavailable(error)
+    return isinstance(error, TransportError | DatabaseUnavailable | StaleConsumer) or is_database_unavailable(error)

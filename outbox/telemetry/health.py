@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from outbox.errors import StaleRelay, TransportError
+from outbox.errors import StaleConsumer, StaleRelay, TransportError
 
 #: Size of a heartbeat record.
 HEARTBEAT_BYTES: Final = 512
@@ -154,6 +154,8 @@ def outage_reason(error: BaseException) -> str:
     """Describe why a loop is waiting after this error. Addresses and data are left to the log."""
     if isinstance(error, TransportError):
         return f"Redis is unavailable or rejected a command: {error.code}"
+    if isinstance(error, StaleConsumer):
+        return "this database is refused as a copy" if error.is_copy else "waiting to take over from another database"
     if isinstance(error, StaleRelay):
         return f"stream {error.stream} has a newer epoch than this database"
     return "PostgreSQL is unavailable or rejected a statement"

@@ -10,6 +10,7 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from tests.support.consumer_harness import KEY, SITES, ConsumerHarness
+from tests.support.restores import Scene
 
 
 @pytest.fixture
@@ -24,3 +25,14 @@ def site(
             harness.redis.xgroup_create(KEY, "ledger", "0", mkstream=True)
         yield harness
         harness.all_is_well()
+
+
+@pytest.fixture
+def scenes(database_url, redis_url, prefix, new_database_url):
+    with ExitStack() as stack:
+        yield lambda url=redis_url, **options: Scene(stack, database_url, url, prefix, new_database_url, **options)
+
+
+@pytest.fixture
+def scene(scenes):
+    return scenes()

@@ -71,7 +71,7 @@ def test_renewal_thread_runs_only_while_deliveries_are_held(holder: ClaimHolder)
         assert thread.daemon
         held, holder.held = holder.held, []
         eventually(lambda: set(threads()) <= others)
-        assert holder.claims._thread is None, "`keep` must start a new thread even while the old one exits"
+        assert holder.claims._renewal._thread is None, "`keep` must start a new thread even while the old one exits"
         holder.held = held
     holder.claims.keep()
     holder.claims.close()

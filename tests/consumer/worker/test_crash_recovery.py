@@ -44,9 +44,12 @@ class CrashScenario:
             self.transport.add(TOPIC, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
         self.deliveries = self.transport.read("ledger", "dead", [TOPIC], 100, 0)
 
+    def acknowledge(self, items) -> None:
+        self.transport.ack("ledger", [item.delivery for item in items])
+
     def recover(self, record: CrashRecord) -> RecoveredDeliveries:
         recovered = RecoveredDeliveries()
-        recover(record, self.processor, self.transport, "ledger", "replacement", [TOPIC], recovered)
+        recover(record, self.processor, self.transport, "ledger", "replacement", [TOPIC], recovered, self.acknowledge)
         return recovered
 
     def crash_record(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
@@ -152,7 +155,8 @@ def test_unexplained_crash_increments_every_delivery_count(scenario: CrashScenar
     recovered = scenario.recover(CrashRecord("dead"))
     assert ([d.count for d in recovered.unaffected], recovered.suspects) == ([2, 2, 2], [])
     recovered = RecoveredDeliveries()
-    recover(CrashRecord("replacement"), scenario.processor, scenario.transport, "ledger", "next", [TOPIC], recovered)
+    crash = CrashRecord("replacement")
+    recover(crash, scenario.processor, scenario.transport, "ledger", "next", [TOPIC], recovered, scenario.acknowledge)
     assert (recovered.unaffected, [d.count for d in recovered.suspects]) == ([], [3, 3, 3])
 
 

@@ -1,0 +1,168 @@
+"""SQL for ``consumer_checkpoints`` and ``consumer_positions``, which reveal a restored or copied database.
+
+Invariants:
+
+* A writer's ``seq`` only grows, and only in a database that has the writer's previous checkpoint.
+* A position is stored only in a database that has the checkpoint which was committed after the position was verified.
+* Each function is one transaction and one round trip, so a frozen worker holds no lock. Connections use autocommit.
+"""
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+from psycopg.rows import tuple_row
+
+from consumer.ledger.statements import (
+    LOCK_TIMEOUT_SECONDS,
+    Connection,
+    ConsumerQueries,
+    milliseconds,
+    qualify,
+    uuid_array,
+)
+
+#: Changes when PostgreSQL restarts or a pooler switches to another server or database.
+_SERVER = """
+    extract(epoch FROM pg_postmaster_start_time()) || ' '
+    || (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """The record that this database was refused as a copy.
+
+    Attributes:
+        lasted_seconds: Time from the first to the latest refusal.
+        quiet_seconds: Time since the latest refusal.
+    """
+
+    lasted_seconds: float
+    quiet_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCheckpoints:
+    """A consumer's checkpoints and positions in its database.
+
+    Attributes:
+        server: Identifies the running server and the database.
+        seqs: The latest checkpoint of each requested writer that the database knows.
+        positions: Per stream, the batch through which the database is complete, or None for no batch.
+        ages: Per stream, the seconds since its position was stored.
+    """
+
+    server: str
+    seqs: Mapping[uuid.UUID, int]
+    positions: Mapping[str, str | None]
+    ages: Mapping[str, float]
+    refusal: Refusal | None
+
+
+class Checkpoints(ConsumerQueries):
+    """The checkpoints and stream positions of one consumer. All statements use the primary keys."""
+
+    def load(self, connection: Connection, writers: Collection[uuid.UUID]) -> StoredCheckpoints:
+        """Return the given writers' checkpoints and all positions, from one snapshot."""
+        statement = f"""
+            SELECT {_SERVER}, (
+                SELECT coalesce(json_object_agg(writer, seq), '{{{{}}}}') FROM {{consumer_checkpoints}}
+                WHERE consumer = %(consumer)s AND writer = ANY (%(writers)s::uuid[])
+            ), coalesce(json_object_agg(stream, position), '{{{{}}}}'),
+            coalesce(json_object_agg(stream, extract(epoch FROM now() - updated_at)), '{{{{}}}}'),
+            extract(epoch FROM max(refused_until) - min(refused_since))::float8,
+            extract(epoch FROM now() - max(refused_until))::float8
+            FROM {{consumer_positions}} WHERE consumer = %(consumer)s
+        """
+        [(server, seqs, positions, ages, lasted, quiet)] = self._transact(
+            connection, statement, writers=uuid_array(writers)
+        )
+        refusal = None if lasted is None else Refusal(lasted, quiet)
+        return StoredCheckpoints(server, {uuid.UUID(name): seq for name, seq in seqs.items()}, positions, ages, refusal)
+
+    def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:
+        """Create a writer at checkpoint 0 and return the server's identity.
+
+        Also deletes the writers that have been inactive for a day, except those `referenced` in Redis.
+        """
+        statement = f"""
+            WITH expired AS (
+                DELETE FROM {{consumer_checkpoints}} WHERE consumer = %(consumer)s AND writer IN (
+                    SELECT writer FROM {{consumer_checkpoints}}
+                    WHERE consumer = %(consumer)s AND updated_at < now() - interval '1 day'
+                        AND writer <> ALL (%(referenced)s::uuid[])
+                    FOR UPDATE SKIP LOCKED
+                )
+            )
+            INSERT INTO {{consumer_checkpoints}} (consumer, writer, seq) VALUES (%(consumer)s, %(writer)s, 0)
+            ON CONFLICT (consumer, writer) DO UPDATE SET updated_at = now() RETURNING {_SERVER}
+        """
+        [(server,)] = self._transact(connection, statement, writer=writer, referenced=uuid_array(referenced))
+        return str(server)
+
+    def advance(self, connection: Connection, writer: uuid.UUID, previous: int, seq: int) -> str | None:
+        """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing."""
+        statement = f"""
+            UPDATE {{consumer_checkpoints}} SET seq = greatest(seq, %(seq)s), updated_at = now()
+            WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(previous)s RETURNING {_SERVER}
+        """
+        rows = self._transact(connection, statement, writer=writer, previous=previous, seq=seq)
+        return str(rows[0][0]) if rows else None
+
+    def save_positions(
+        self, connection: Connection, positions: Mapping[str, str | None], writer: uuid.UUID, seq: int
+    ) -> None:
+        """Store positions if the database has the writer's checkpoint `seq`. None keeps a stored position."""
+        statement = """
+            INSERT INTO {consumer_positions} AS p (consumer, stream, position)
+            SELECT %(consumer)s, stream, position FROM unnest(%(streams)s::text[], %(positions)s::text[])
+                AS new (stream, position)
+            WHERE EXISTS (
+                SELECT FROM {consumer_checkpoints}
+                WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(seq)s
+            )
+            ORDER BY stream
+            ON CONFLICT (consumer, stream) DO UPDATE
+            SET position = coalesce(excluded.position, p.position), updated_at = now()
+        """
+        self._transact(
+            connection, statement, streams=list(positions), positions=list(positions.values()), writer=writer, seq=seq
+        )
+
+    def refuse(self, connection: Connection, streams: Sequence[str]) -> None:
+        """Record that another database is consuming these streams now."""
+        statement = """
+            INSERT INTO {consumer_positions} AS p (consumer, stream, refused_since, refused_until)
+            SELECT %(consumer)s, stream, now(), now() FROM unnest(%(streams)s::text[]) AS stream ORDER BY stream
+            ON CONFLICT (consumer, stream) DO UPDATE
+            SET refused_since = coalesce(p.refused_since, now()), refused_until = now()
+        """
+        self._transact(connection, statement, streams=list(streams))
+
+    def clear_refusal(self, connection: Connection) -> bool:
+        """Delete the record of a refusal. Return whether there was one."""
+        statement = """
+            UPDATE {consumer_positions} SET refused_since = NULL, refused_until = NULL
+            WHERE consumer = %(consumer)s AND refused_since IS NOT NULL RETURNING 1
+        """
+        return bool(self._transact(connection, statement))
+
+    def _transact(self, connection: Connection, statement: str, **values: Any) -> list[tuple[Any, ...]]:
+        # The statements of one simple query share a transaction. A stricter default isolation level would make
+        # concurrent workers fail.
+        settings = (
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
+            f"SET LOCAL lock_timeout = {milliseconds(LOCK_TIMEOUT_SECONDS)}; "
+        )
+        cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
+        cursor.execute(settings + qualify(self.schema, statement), {"consumer": self.consumer, **values})
+        while cursor.nextset():
+            pass
+        return cursor.fetchall() if cursor.description else []

@@ -1,0 +1,64 @@
+"""Decide whether a consumer's database may process events, from the checkpoints in Redis and in that database.
+
+A checkpoint that Redis has and the database lacks is *foreign*: acknowledgements depend on commits that are not here.
+If its writer is inactive, this database was restored and takes over. If it is active, this database is a copy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from consumer.ledger.checkpoints import Refusal, StoredCheckpoints
+from outbox.transport.redis.checkpoints import Checkpoint, StreamCheckpoints
+
+#: In takeover periods: how long a refused database waits after the other was last active, so that it does not take
+#: over during a restart, and how long a conflict may last before only an operator can end the refusal.
+_REFUSED_WAIT, _REFUSED_PERMANENTLY = 6, 120
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The checkpoints in Redis, divided by whether the database has them."""
+
+    known: list[Checkpoint]
+    foreign: list[Checkpoint]
+    refusal: Refusal | None
+    takeover_seconds: float
+
+    @classmethod
+    def of(cls, found: Iterable[StreamCheckpoints], stored: StoredCheckpoints, takeover_seconds: float) -> Comparison:
+        """Compare checkpoints. `stored` must have been read after `found`."""
+        comparison = cls([], [], stored.refusal, takeover_seconds)
+        for checkpoint in (checkpoint for stream in found for checkpoint in stream.checkpoints):
+            is_known = stored.seqs.get(checkpoint.writer, -1) >= checkpoint.seq
+            (comparison.known if is_known else comparison.foreign).append(checkpoint)
+        return comparison
+
+    def is_active(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.idle_seconds < self.takeover_seconds
+
+    @property
+    def is_contested(self) -> bool:
+        """Whether a worker on another database is active."""
+        return any(map(self.is_active, self.foreign))
+
+    @property
+    def has_precedence(self) -> bool:
+        """Whether the active workers of this database joined first. It decides when both databases were admitted."""
+        return self._first_joined(self.known) < self._first_joined(self.foreign)
+
+    @property
+    def is_refused_permanently(self) -> bool:
+        return self.refusal is not None and self.refusal.lasted_seconds >= _REFUSED_PERMANENTLY * self.takeover_seconds
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether an earlier refusal still applies."""
+        return self.is_refused_permanently or (
+            self.refusal is not None and self.refusal.quiet_seconds < _REFUSED_WAIT * self.takeover_seconds
+        )
+
+    def _first_joined(self, checkpoints: Iterable[Checkpoint]) -> float:
+        return min((each.joined_ms for each in checkpoints if self.is_active(each)), default=math.inf)

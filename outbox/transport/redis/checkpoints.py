@@ -1,0 +1,118 @@
+"""Consumer checkpoints in Redis: the database commits on which a group's acknowledgements depend.
+
+Invariants:
+
+* A worker saves its checkpoint before it acknowledges, in the stream's hash slot.
+* A checkpoint is deleted only by the script call that saves another one.
+* Saving works when Redis is out of memory, because consumers must be able to drain it.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from outbox.errors import TransportError
+from outbox.transport.redis.scripts import Script
+from outbox.transport.redis.servers import Servers
+
+_READ = Script.of("redis/checkpoints", flags="no-writes")
+_WRITE = Script.of("redis/checkpoints", flags="allow-oom")
+_FIELD = re.compile(rb"([0-9a-f]{32})=(\d{1,18}):(\d{1,18}):(\d{1,18})")
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A worker's latest checkpoint in one stream. Times are Unix milliseconds by the Redis clock.
+
+    Attributes:
+        writer: Identifies one run of one worker on one database.
+        seq: The value that the writer committed to its row in ``consumer_checkpoints``.
+        joined_ms: When the writer first saved a checkpoint.
+        seen_ms: When the writer was last active.
+        idle_seconds: Time since `seen_ms`.
+    """
+
+    writer: uuid.UUID
+    seq: int
+    joined_ms: int
+    seen_ms: int
+    idle_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class StreamCheckpoints:
+    """A group's checkpoints in one stream.
+
+    Attributes:
+        server: Identifies the current run of the Redis server.
+        is_complete: Redis cannot have lost a checkpoint since a worker last verified them: the hash still exists, and
+            the server has not restarted or failed over.
+    """
+
+    checkpoints: Sequence[Checkpoint]
+    server: str
+    is_complete: bool
+
+
+class CheckpointStore:
+    """Reads and saves checkpoints. Errors that affect only some streams are returned per stream.
+
+    Raises:
+        TransportUnavailable: No server is available.
+    """
+
+    def __init__(self, servers: Servers, prefix: str) -> None:
+        self._servers, self._prefix = servers, prefix
+
+    def read(self, group: str, streams: Sequence[str]) -> dict[str, StreamCheckpoints | TransportError]:
+        """Return each stream's checkpoints."""
+        replies = self._run(_READ, group, dict.fromkeys(streams, ("read",)))
+        return {
+            stream: reply if isinstance(reply, TransportError) else _parse(*reply) for stream, reply in replies.items()
+        }
+
+    def save(self, group: str, streams: Sequence[str], writer: uuid.UUID, seq: int) -> dict[str, TransportError]:
+        """Save the writer's checkpoint in each stream."""
+        return self._write(group, dict.fromkeys(streams, ("save", writer.hex, seq, "")))
+
+    def save_verified(
+        self, group: str, replaced: Mapping[str, StreamCheckpoints], writer: uuid.UUID, seq: int
+    ) -> dict[str, TransportError]:
+        """Save the writer's checkpoint, mark each stream as verified, and delete the `replaced` checkpoints.
+
+        A checkpoint that has changed since it was read is kept.
+        """
+        calls = {}
+        for stream, found in replaced.items():
+            pairs = [(old.writer.hex, f"{old.seq}:{old.joined_ms}:{old.seen_ms}") for old in found.checkpoints]
+            calls[stream] = ("save", writer.hex, seq, found.server, *(part for pair in pairs for part in pair))
+        return self._write(group, calls)
+
+    def touch(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
+        """Record that the writer is active, without changing or recreating its checkpoint."""
+        return self._write(group, dict.fromkeys(streams, ("touch", writer.hex)))
+
+    def _write(self, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, TransportError]:
+        replies = self._run(_WRITE, group, calls)
+        return {stream: reply for stream, reply in replies.items() if isinstance(reply, TransportError)}
+
+    def _run(self, script: Script, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
+        # The script is short, so it is sent with each call, which needs no handling of NOSCRIPT.
+        keys = {stream: f"{self._prefix}{{{stream}}}:checkpoints:{group}" for stream in calls}
+        commands = [(key, (b"EVAL", script.text, 1, key, *calls[stream])) for stream, key in keys.items()]
+        return dict(zip(calls, self._servers.run(commands) if commands else [], strict=True))
+
+
+def _parse(now: bytes, server: bytes, flat: Sequence[bytes]) -> StreamCheckpoints:
+    fields = dict(zip(flat[::2], flat[1::2], strict=True))
+    checkpoints = []
+    for name, value in fields.items():
+        if found := _FIELD.fullmatch(name + b"=" + value):
+            seq, joined, seen = map(int, found.groups()[1:])
+            # After the clock was set back, a writer that has exited must not count as active until it catches up.
+            checkpoints.append(Checkpoint(uuid.UUID(name.decode()), seq, joined, seen, abs(int(now) - seen) / 1000))
+    return StreamCheckpoints(checkpoints, server.decode(), fields.get(b"verified") == server)

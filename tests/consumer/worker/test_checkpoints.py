@@ -1,0 +1,138 @@
+"""Checkpoints refuse a copy of the database, and nothing else."""
+
+from __future__ import annotations
+
+import threading
+
+import psycopg
+import pytest
+
+from consumer import Consumer
+from consumer.ledger.checkpoints import Checkpoints
+from outbox.errors import DatabaseUnavailable
+from outbox.transport.redis.acl import users
+from tests.support.relay_harness import TOPIC, clerk, ledger, note
+from tests.support.restores import actions, back_up_then_apply, check, refusal
+from tests.support.waiting import eventually
+
+
+def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
+    worker, advance = scene.worker(), Checkpoints.advance
+    scene.apply(worker, 1)
+
+    def lose_reply(*args):
+        advance(*args)
+        raise psycopg.OperationalError("the connection is lost")
+
+    scene.publish(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Checkpoints, "advance", lose_reply)
+        with pytest.raises(DatabaseUnavailable):
+            worker.run_once()
+    assert scene.redis.xpending(scene.outbox.key(TOPIC), "ledger")["pending"] == 1
+    check(worker)
+    assert scene.redis.xpending(scene.outbox.key(TOPIC), "ledger")["pending"] == 0
+    assert (scene.production.gaps(), actions(caplog)) == ([], set())
+
+
+@pytest.mark.parametrize("consumer", [ledger, clerk], ids=["events", "jobs"])
+def test_copy_is_refused_while_production_is_active(scenes, consumer, caplog):
+    scene = scenes(consumer=consumer)
+    production = scene.worker()
+    copy = scene.database(back_up_then_apply(scene, production))
+    staging = scene.worker(copy)
+    scene.publish(3)
+    refusal(staging)
+    scene.apply(production, 0)
+    assert refusal(staging).is_copy
+    assert len(copy.effects()) == 2
+    check(production)
+    assert (scene.production.gaps(), actions(caplog)) == ([], {"copy_refused"})
+
+
+def test_refused_copy_does_not_take_over_while_production_restarts(scene):
+    production = scene.worker()
+    copy = scene.database(back_up_then_apply(scene, production))
+    staging = scene.worker(copy)
+    refusal(staging)
+    check(production)
+    refusal(staging)
+    scene.age()
+    assert not refusal(scene.worker(copy)).is_permanent
+    scene.redis.delete(scene.key)
+    refusal(staging)
+
+
+def test_rolling_restart_opens_no_gap_and_leaves_no_old_checkpoints(scene, caplog):
+    old = scene.worker()
+    for _ in range(3):
+        scene.apply(old, 1)
+        new = scene.worker()
+        scene.apply(new, 1)
+        check(old)
+        old.close()
+        old = new
+    scene.age()
+    check(old)
+    assert len(scene.writers()) == 1
+    assert (scene.production.gaps(), actions(caplog)) == ([], set())
+
+
+def test_writers_expire_unless_redis_still_refers_to_them(scene, caplog):
+    scene.apply(scene.worker(), 1)
+    scene.production.db.execute("INSERT INTO consumer_checkpoints VALUES ('ledger', gen_random_uuid(), 1)")
+    scene.production.db.execute("UPDATE consumer_checkpoints SET updated_at = now() - interval '2 days'")
+    check(scene.worker())
+    assert scene.production.db.execute("SELECT count(*) FROM consumer_checkpoints").fetchone() == (2,)
+    check(scene.worker())
+    assert actions(caplog) == set()
+
+
+def test_worker_stays_active_during_a_slow_handler(scene):
+    slow, seen = Consumer("ledger", topics=[TOPIC]), []
+
+    @slow.on("credited")
+    def wait_for_a_touch(event, session):
+        before = scene.writers()
+        seen.append(eventually(lambda: scene.writers() != before))
+        note(event, session)
+
+    scene.apply(scene.worker(consumer=slow, takeover_seconds=0.06), 1)
+    assert seen == [True]
+    eventually(lambda: "touch-checkpoints" not in {thread.name for thread in threading.enumerate()})
+
+
+def test_checkpoints_ignore_the_default_isolation_level(scene):
+    queries = Checkpoints("ledger")
+    with psycopg.connect(scene.production.url, autocommit=True) as connection:
+        connection.execute("SET default_transaction_isolation = serializable")
+        assert queries._transact(connection, "SHOW transaction_isolation") == [("read committed",)]
+        assert connection.execute("SHOW lock_timeout").fetchone() == ("0",)
+
+
+@pytest.mark.parametrize("name", ["redis7", "valkey9"])
+def test_checkpoints_are_saved_when_redis_is_full(scenes, own_valkey, name):
+    scene = scenes(own_valkey(name).url)
+    worker = scene.worker()
+    scene.apply(worker, 1)
+    before = scene.writers()
+    scene.publish(1)
+    scene.redis.config_set("maxmemory", 1)
+    assert worker.run_once() == {"applied": 1}
+    assert scene.writers() != before
+    assert scene.redis.hget(scene.key, "verified").decode() == scene.redis.info("server")["run_id"]
+
+
+@pytest.mark.parametrize("denied", [(), ("-hset",), ("-hgetall",)])
+def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own_valkey, caplog, denied):
+    server = own_valkey()
+    scene = scenes(server.url)
+    rule = next(rule for rule in users(key_prefix=scene.outbox.prefix) if "outbox_consumer" in rule)
+    scene.redis.execute_command(*rule.split(), ">secret", *denied)
+    worker = scene.worker(redis_url=server.url.replace("://", "://outbox_consumer:secret@"))
+    for _ in range(2):
+        scene.apply(worker, 1)
+        check(worker)
+    assert bool(scene.writers()) != bool(denied)
+    warnings = [each.action for each in caplog.records if each.levelname == "WARNING"]
+    assert warnings.count("checkpoints_denied") == len(denied)
