@@ -174,7 +174,7 @@ def _consumers_stage(overview: Overview, rate: float | None) -> Stage:
 
 def _failures_stage(overview: Overview) -> Stage:
     consumers = overview.status.consumers
-    if overview.aside.dead is None and not consumers:
+    if overview.failures.dead is None and not consumers:
         return Stage("failures", None, "ok", "unknown: no access to the consumer tables")
     # The summaries also cover consumers in other databases, but are limited to a number of rows.
     summarized = Counter[tuple[bool, str]]()
@@ -182,7 +182,7 @@ def _failures_stage(overview: Overview) -> Stage:
     for consumer in consumers:
         for each in consumer.failures:
             summarized[each.state == "dead", consumer.name] += each.count
-    for is_dead, counts in ((True, overview.aside.dead), (False, overview.aside.waiting)):
+    for is_dead, counts in ((True, overview.failures.dead), (False, overview.failures.waiting)):
         for (_, name), count in (counts or {}).items():
             counted[is_dead, name] += count
     totals = summarized | counted

@@ -124,7 +124,7 @@ class Gauges:
 
 
 def _relay_gauges(overview: operations.Overview) -> GaugeValues:
-    status, series = overview.status, _failure_series(overview.aside)
+    status, series = overview.status, _failure_series(overview.failures)
 
     def add(name: str, labels: tuple[str, ...], value: float | None) -> None:
         """Add to a series, summing across a topic's streams."""

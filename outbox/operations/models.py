@@ -154,6 +154,7 @@ class Overview:
     Attributes:
         status: The status. Only `detailed_overview` includes replay streams.
         queues: Queue states, or None if Redis is unavailable.
+        failures: Counts of dead letters and waiting events.
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
         sealed: Events per stream sealed after the batches given in `since`.
@@ -161,7 +162,7 @@ class Overview:
 
     status: Status
     queues: list[QueueState] | None
-    aside: FailureCounts
+    failures: FailureCounts
     table_bytes: Mapping[str, int]
     oldest_transaction_seconds: float
     sealed: Mapping[str, int] = field(default_factory=dict)
