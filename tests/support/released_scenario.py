@@ -73,9 +73,15 @@ class Scenario:
         unstarted.append(self._job(run_at=tomorrow))
         with closing(Relay(RelaySettings(**self._settings))) as relay:
             self._publish(relay, *events, *jobs, Event(topic="orders", type="paid", payload={"outcome": "applied"}))
-            self._consume(wallet, "payments")
-            self._consume(mailer, "queue/mail")
+        self._consume(wallet, "payments")
+        self._consume(mailer, "queue/mail")
+        with (
+            closing(Relay(RelaySettings(**self._settings))) as relay,
+            psycopg.connect(self._database_url, autocommit=True) as connection,
+        ):
             self._publish(relay, *unstarted)
+            while not connection.execute("SELECT FROM outbox_group").rowcount:  # status needs it for replay streams
+                relay.run_once()
         with closing(ListTransport.from_url(self._redis_url, prefix=self._prefix)) as lists:
             lists.read("mailer", "busy", ["queue/mail"], 1, 0)
         self._inspect([event.id for event in events], [job.id for job in (*jobs, *unstarted)])
@@ -115,10 +121,8 @@ class Scenario:
                 worker.run_once()
 
     def _inspect(self, events: list[uuid.UUID], jobs: list[uuid.UUID]) -> None:
-        for name in ("migrate", "status", "doctor"):
+        for name in ("migrate", "status", "doctor", "top", "queues"):
             self._command(f"outbox {name}")
-        self._command("outbox top")
-        self._command("outbox queues")
         for each in (*events, *jobs[:3]):
             self._command("outbox trace", each, "--payload")
         self._command("consumer migrate")
