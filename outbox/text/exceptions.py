@@ -29,6 +29,11 @@ MAX_TRACEBACK_CHARACTERS: Final = 16_000
 _MAX_FRAMES, _MAX_TEXT_CHARACTERS = 50, 2000
 _MAX_NOTES: Final = 10
 _UNAVAILABLE: Final = "the error message is unavailable"
+_UNREADABLE: Final[Sensitive | None] = Sensitive(_UNAVAILABLE, (), ())
+
+
+class _StandIn(Exception):
+    """Base of safe copies, which have the names of the original classes but not their attributes."""
 
 
 class SafeError:
@@ -109,7 +114,7 @@ class SafeError:
             kind, message = type(_inner(error)), _bounded(self._message(error))
             stand_in = _stand_in(str(kind.__module__), kind.__qualname__, bool(members))
             copy = stand_in(message, members) if members else stand_in(message)
-            for note in islice(_attempt(lambda: _notes(error), []), _MAX_NOTES):
+            for note in islice(_attempt(lambda: _notes(error), list[str]()), _MAX_NOTES):
                 copy.add_note(_bounded(self._filtered(note.__str__)))
             if omitted := len(_members(error)) - len(members):
                 copy.add_note(f"[{omitted:,} of its exceptions omitted]")
@@ -148,11 +153,11 @@ def _attempt(read: Callable[[], _T], default: _T) -> _T:
 
 
 def _examine(error: BaseException) -> Sensitive | None:
-    return _attempt(lambda: examine(error), Sensitive(_UNAVAILABLE, (), ()))
+    return None if isinstance(error, _StandIn) else _attempt(lambda: examine(error), _UNREADABLE)
 
 
 def _inner(error: BaseException) -> BaseException:
-    return _attempt(lambda: unwrap(error), error)
+    return error if isinstance(error, _StandIn) else _attempt(lambda: unwrap(error), error)
 
 
 def _predecessor(error: BaseException) -> BaseException | None:
@@ -183,7 +188,7 @@ def _attached(error: BaseException) -> list[BaseException]:
 
     found, left = {id(error): error}, [error]
     while left:
-        for other in _attempt(lambda: list(neighbours(left.pop())), []):
+        for other in _attempt(lambda: list(neighbours(left.pop())), list[object]()):
             if isinstance(other, BaseException) and id(other) not in found:
                 found[id(other)] = other
                 left.append(other)
@@ -193,5 +198,5 @@ def _attached(error: BaseException) -> list[BaseException]:
 @lru_cache(maxsize=256)
 def _stand_in(module: str, name: str, is_group: bool) -> type[Exception]:
     """Return a class that prints like the original, whose constructor and `__str__` cannot be relied on."""
-    base = ExceptionGroup if is_group else Exception
-    return type(name.rpartition(".")[2], (base,), {"__module__": module, "__qualname__": name})
+    bases = (ExceptionGroup, _StandIn) if is_group else (_StandIn,)
+    return type(name.rpartition(".")[2], bases, {"__module__": module, "__qualname__": name})

@@ -130,6 +130,23 @@ def test_values_are_removed_and_the_explanation_is_kept(errors: list[tuple[Excep
             assert kept in shown or (kept == "TypeError" and name in ("from None", "argument")), (name, shown)
 
 
+def test_a_safe_copy_passes_through_the_log_formatter(errors: list[tuple[Exception, str]]) -> None:
+    for error, _ in errors:
+        copy = SafeError(chained(error, f"failed: {error}")).exception()
+        assert SafeError(copy).exception() is copy
+
+
+def test_plpgsql_message_keeps_its_text_without_parameters(engine: sqlalchemy.Engine) -> None:
+    with engine.connect() as connection:
+        connection.exec_driver_sql(
+            "CREATE FUNCTION pg_temp.debit(name text) RETURNS void LANGUAGE plpgsql "
+            "AS 'BEGIN RAISE EXCEPTION USING MESSAGE = ''insufficient funds: '' || name; END'"
+        )
+        error = caught(lambda: connection.execute(text("SELECT pg_temp.debit(:v)"), {"v": SECRET[:6]}))
+    assert SafeError(error).summary() == "RaiseException: insufficient funds: ***"
+    assert "S3cr3t" not in outputs(chained(error, f"failed: {error}"))
+
+
 def test_values_are_removed_from_copied_text(errors: list[tuple[Exception, str]]) -> None:
     for error, kept in errors:
         if kept != "SQLSTATE 22023" or isinstance(error, sqlalchemy.exc.StatementError):  # else not recognizable
