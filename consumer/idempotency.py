@@ -79,11 +79,11 @@ async def first_time_async(session: AsyncCaller, scope: str, key: str, *, schema
 
 def _arguments(scope: Any, key: Any) -> dict[str, Any]:
     if not isinstance(scope, str) or not CONSUMER_NAME.fullmatch(scope):
-        raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, is {ascii(scope)[:80]}")
+        raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, got {ascii(scope)[:80]}")
     if not isinstance(key, str):
-        raise InvalidKey("key", f"must be a string, is {type(key).__name__}: convert it explicitly")
+        raise InvalidKey("key", f"must be a string, got {type(key).__name__}: convert it explicitly")
     if not 1 <= len(key) <= MAX_KEY:
-        raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, has {len(key)}")
+        raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, got {len(key)}")
     if _CONTROL.search(key):
         raise InvalidKey("key", "must not contain control characters")
     try:

@@ -43,7 +43,8 @@ def load(target: str) -> Consumer:
     except ModuleNotFoundError as error:
         if error.name and (module_name + ".").startswith(error.name + "."):
             raise SettingsError(
-                f"there is no module {module_name!r} in {os.getcwd()!r} or on the import path"
+                f"there is no module {module_name!r} in {os.getcwd()!r} or on the import path; "
+                "run the command from the application's directory, or set PYTHONPATH"
             ) from None
         raise
     found = getattr(module, name, None)

@@ -80,7 +80,9 @@ class CachedQuery(Generic[T]):
         except (psycopg.Error, OutboxError) as failure:
             error = one_line(failure)
         except Exception:  # report the failure, or the refresh would never finish
-            _log.exception("a dashboard query failed", extra={"action": "dashboard_look_failed"})
+            _log.exception(
+                "a dashboard query failed; it is retried at the next refresh", extra={"action": "dashboard_look_failed"}
+            )
             error = "the query failed; see the dashboard log for details"
         with self._changed:
             self._finished_at, self._started_at, self._error = time.monotonic(), None, error

@@ -65,11 +65,11 @@ class Retry:
 
     def __post_init__(self) -> None:
         if type(self.attempts) is not int or not 1 <= self.attempts <= 10_000:
-            raise SettingsError(f"Retry: attempts must be 1 to 10,000, is {self.attempts!r}")
+            raise SettingsError(f"Retry: attempts must be 1 to 10,000, got {self.attempts!r}")
         for name in ("first_seconds", "longest_seconds"):
             seconds = getattr(self, name)
             if not isinstance(seconds, int | float) or not 0 < seconds <= DAY_SECONDS:
-                raise SettingsError(f"Retry: {name} must be more than 0 and at most a day (86,400), is {seconds!r}")
+                raise SettingsError(f"Retry: {name} must be more than 0 and at most a day (86,400), got {seconds!r}")
         if self.first_seconds > self.longest_seconds:
             raise SettingsError(
                 f"Retry: first_seconds is {self.first_seconds}, longer than longest_seconds, {self.longest_seconds}"
@@ -77,7 +77,7 @@ class Retry:
         for name in ("reject_on", "retry_on"):
             kinds = getattr(self, name)
             if not isinstance(kinds, tuple) or not all(isinstance(k, type) and issubclass(k, Exception) for k in kinds):
-                raise SettingsError(f"Retry: {name} must be a tuple of exception classes, is {kinds!r}")
+                raise SettingsError(f"Retry: {name} must be a tuple of exception classes, got {kinds!r}")
 
     def pause_seconds(self, tries: int) -> float:
         """Return the backoff delay after `tries` consecutive failures."""

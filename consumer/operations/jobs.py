@@ -91,7 +91,11 @@ def cancel(
         else:
             before = transport.cancel(queue, job_id)
     except TransportError as error:
-        _log.warning("job %s is cancelled and will not run, but could not be removed from Redis: %s", job_id, error)
+        _log.warning(
+            "job %s is cancelled and will not run, but could not be removed from Redis (cancel it again to retry): %s",
+            job_id,
+            error,
+        )
     return Cancelled("cancelled", before)
 
 

@@ -58,7 +58,8 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
         return EngineSettings()
     if engine.dialect.name != "postgresql" or engine.url.database not in (None, raw.info.dbname):
         _log.warning(
-            "session_factory is bound to database %r, but handlers use the consumer's database %r and its settings",
+            "session_factory is bound to database %r, but handlers use the consumer's database %r and its settings; "
+            "check DATABASE_URL, or bind session_factory to the same database",
             engine.url.database, raw.info.dbname, extra={"action": "session_factory_mismatch"},
         )  # fmt: skip
         return EngineSettings(dialect=engine.dialect)

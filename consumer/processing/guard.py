@@ -73,7 +73,7 @@ class Guard:
         if error is not None:
             return
         if raw.broken:
-            raise psycopg.OperationalError("the handler caught the loss of its connection")
+            raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")
         if raw.closed or self.escaped:
             raise HandlerMisuse(ENDED)
         if self._rolled_back or status == TransactionStatus.INERROR:

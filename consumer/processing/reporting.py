@@ -90,7 +90,7 @@ class Reporter:
         _log_event(logging.WARNING, "hooks_skipped", text, item)
 
     def failure_not_written(self, item: Item, error: Exception | None = None) -> None:
-        text = "the failure of %s could not be recorded, so it stays pending"
+        text = "the failure of %s could not be recorded; the event stays pending and will be redelivered"
         _log_event(logging.ERROR, "failure_not_written", text, item, error)
 
     def overdue(self, item: Item, exit_code: int) -> None:
@@ -116,10 +116,12 @@ class Reporter:
     def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
         event, failure = item.event, item.failure
         subject = f"{event.type} {event.id} of key {event.key!r}" if event else "an undecodable message"
+        name = self._consumer.name
+        command = f"show {name} {event.id}" if event else f"list {name} --reason undecodable"
         is_first = failure is not None and self._dead_letters.record(_kind(item, failure)) == 1
         _log.error(
-            "moved to dead_letters (%s): %s, %s %s: %s",
-            letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error,
+            "moved to dead_letters (%s): %s, %s %s: %s; see: consumer dead %s",
+            letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error, command,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
             exc_info=SafeError(failure.error).exception() if failure and is_first else None,
         )  # fmt: skip

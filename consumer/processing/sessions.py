@@ -184,7 +184,9 @@ def _prepare_commit(session: Session) -> None:
         session.flush()
         if not (session.dispatch.after_flush or session.dispatch.after_flush_postexec) or not _has_changes(session):
             return
-    raise FlushError(f"flush hooks still create changes after {_MAX_FLUSHES} flushes")
+    raise FlushError(
+        f"flush hooks still create changes after {_MAX_FLUSHES} flushes; check for a hook that always modifies objects"
+    )
 
 
 def _has_changes(session: Session) -> bool:

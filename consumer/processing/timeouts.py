@@ -237,7 +237,7 @@ def _call_hook(hook: Callable[[], object]) -> None:
     try:
         hook()
     except Exception:
-        _log.exception("a handler timeout callback failed")
+        _log.exception("a step in interrupting a timed-out handler failed; the handler may keep running")
 
 
 def _timeout(call: _TimedCall) -> HandlerTimeout:

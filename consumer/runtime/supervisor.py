@@ -95,7 +95,8 @@ class Supervisor:
         threads = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
         if not all(name.startswith("Otel") for name in threads):  # OpenTelemetry restarts its threads after a fork
             _log.warning(
-                "the consumer's module has started threads, which its processes will not have: start them in a handler",
+                "importing the consumer's module started threads, which forked worker processes do not inherit; "
+                "start them on first use in a handler",
                 extra={"action": "threads_before_fork"},
             )
         with self._forker.listening(), ExitStack() as cleanup:

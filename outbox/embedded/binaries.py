@@ -109,4 +109,4 @@ def _check_ownership(folder: Path) -> None:
     """Reject a directory in which another user could have placed programs."""
     found = folder.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
-        raise EmbeddedServerError(f"{folder} is not a folder that only this user can write; remove it")
+        raise EmbeddedServerError(f"{folder} must be a directory that only this user can write to; remove it")

@@ -79,21 +79,21 @@ class EmbeddedServer(ABC):
     def url(self) -> str:
         """The connection URL. Available after the first start and stable across restarts."""
         if self.port is None:
-            raise EmbeddedServerError("the server has no port before it is started")
+            raise EmbeddedServerError("the server has no port yet; call start() first")
         return self._url.format(host=HOST, port=self.port)
 
     @property
     def pid(self) -> int:
         """The PID of the server's main process."""
         if self._process is None:
-            raise EmbeddedServerError("the server is not running")
+            raise EmbeddedServerError("the server is not running; call start() first")
         return self._process.pid
 
     @property
     def data_dir(self) -> Path:
         """The directory containing `data`, `server.log` and `port` (the last port used)."""
         if self._dir is None:
-            raise EmbeddedServerError("the server has no directory before it is started")
+            raise EmbeddedServerError("the server has no data directory yet; call start() first")
         return self._dir
 
     def start(self) -> Self:
@@ -109,7 +109,7 @@ class EmbeddedServer(ABC):
         try:
             self._dir.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise EmbeddedServerError(f"cannot keep data in {self._dir}: {error.strerror}") from error
+            raise EmbeddedServerError(f"cannot use the data directory {self._dir}: {error.strerror}") from error
         try:
             for attempts_left in reversed(range(5)):
                 port = self.port or random_free_port()
@@ -242,7 +242,9 @@ class EmbeddedServer(ABC):
             except BlockingIOError:
                 if time.monotonic() > deadline:
                     log.close()
-                    raise EmbeddedServerError(f"another server still runs on {self.data_dir}") from None
+                    raise EmbeddedServerError(
+                        f"another server still runs on {self.data_dir}; stop it or use another directory"
+                    ) from None
                 time.sleep(_POLL_SECONDS)
 
     def _log_tail(self) -> str:

@@ -46,7 +46,9 @@ def temporary_dir(account: Account | None) -> Path:
             folder = Path(tempfile.mkdtemp(prefix="outbox-", dir=base))
             folder.chmod(0o711 if account else 0o700)
             return folder
-    raise EmbeddedServerError("the server's account cannot access any temporary directory")
+    raise EmbeddedServerError(
+        "the server's account cannot access any temporary directory; set TMPDIR to one that it can"
+    )
 
 
 def child_pids(pid: int) -> list[int]:

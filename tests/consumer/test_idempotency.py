@@ -108,19 +108,19 @@ async def test_savepoint_rollback_releases_the_key(doing: Doing, url: str) -> No
 
 
 BAD_KEYS: list[tuple[Any, str]] = [
-    ("", "key: must have 1 to 1000 characters, has 0"),
-    ("x" * 1001, "key: must have 1 to 1000 characters, has 1001"),
+    ("", "key: must have 1 to 1000 characters, got 0"),
+    ("x" * 1001, "key: must have 1 to 1000 characters, got 1001"),
     ("a\x00b", "key: must not contain control characters"),
     ("a\nb", "key: must not contain control characters"),
     ("a\ud800", "key: has a lone surrogate"),
-    (None, "key: must be a string, is NoneType"),
-    (b"evt_1", "key: must be a string, is bytes"),
-    (uuid.UUID(int=1), "key: must be a string, is UUID"),
-    (float("nan"), "key: must be a string, is float"),
-    (9007199254740993, "key: must be a string, is int"),
-    (Decimal("0.10"), "key: must be a string, is Decimal"),
-    (datetime(2026, 7, 1), "key: must be a string, is datetime"),
-    (False, "key: must be a string, is bool"),
+    (None, "key: must be a string, got NoneType"),
+    (b"evt_1", "key: must be a string, got bytes"),
+    (uuid.UUID(int=1), "key: must be a string, got UUID"),
+    (float("nan"), "key: must be a string, got float"),
+    (9007199254740993, "key: must be a string, got int"),
+    (Decimal("0.10"), "key: must be a string, got Decimal"),
+    (datetime(2026, 7, 1), "key: must be a string, got datetime"),
+    (False, "key: must be a string, got bool"),
 ]
 BAD_SCOPES: list[tuple[Any, str]] = [
     ("", "scope: must match "),

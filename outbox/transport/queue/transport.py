@@ -152,7 +152,8 @@ class ListTransport(RelayedTransport):
             if not isinstance(reply, TransportError) and reply:
                 _log.warning(
                     "lost claim: %d jobs of %s finished but were not acknowledged: other workers claimed them because "
-                    "this process did not renew its claims in time; the first is %s",
+                    "this process did not renew its claims in time; the ledger prevents duplicate effects; "
+                    "the first is %s",
                     len(reply),
                     stream,
                     reply[0].decode(errors="replace"),

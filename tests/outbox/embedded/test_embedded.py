@@ -324,7 +324,7 @@ def test_a_failed_start_shows_the_log_and_leaves_nothing(
 
 def test_directory_creation_error_names_the_path(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(EmbeddedServerError, match="cannot keep data in .*/file/valkey: Not a directory"):
+    with pytest.raises(EmbeddedServerError, match="cannot use the data directory .*/file/valkey: Not a directory"):
         ValkeyServer(tmp_path / "file" / "valkey").start()
 
 
