@@ -32,6 +32,7 @@ def test_jobs_are_listed_shown_and_cancelled(database_url: str, redis_url: str, 
     assert str(failed.id) in browser.get("/jobs/mail/?status=failed").text
     page = browser.get(f"/jobs/mail/{failed.id}").text
     assert "unknown recipient" in page
+    assert ", in reject\n" in page  # the traceback
     assert 'href="/dead/mailer/requeue?id=1"' in page
 
     path = f"/jobs/mail/{ready.id}"
