@@ -75,7 +75,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is paused"
-          description: "{{ if eq $labels.reason `dead_letters` }}Processing is paused because too many events were dead-lettered recently.{{ else }}Reading is paused because too many events are awaiting a retry.{{ end }}"
+          description: "{{ if eq $labels.reason `dead_letters` }}Processing is paused because too many events were dead-lettered recently.{{ else if eq $labels.reason `copy` }}The database is refused as a copy, because another database consumes the same streams.{{ else }}Reading is paused because too many events are awaiting a retry.{{ end }}"
 
       - alert: OutboxConsumerGap
         expr: max by (consumer, condition) (outbox_consumer_gaps{condition!="backfilling"}) > 0

@@ -28,6 +28,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.takeover import Comparison
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
 from outbox.scheduler import Timer
+from outbox.telemetry import Paused
 from outbox.transport import Router, replay_stream, topic_of
 from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
 from outbox.transport.redis.relayed import RelayedTransport
@@ -85,7 +86,7 @@ class Checkpointer:
     ) -> None:
         self._group, self._transport = context.consumer.name, context.transport
         self._takeover_seconds = context.settings.takeover_seconds
-        self._processor = processor
+        self._processor, self._observe = processor, context.observe
         self._queries = Checkpoints(self._group, context.settings.schema_name)
         self._gaps = Gaps(self._group, context.settings.schema_name)
         redis = self._transport.streams if isinstance(self._transport, Router) else self._transport
@@ -127,6 +128,12 @@ class Checkpointer:
             errors = self._store.save(self._group, streams, self._writer.id, self._writer.seq)
             if unavailable := self._handle_errors(errors):
                 raise unavailable
+
+    def leave(self) -> None:
+        """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
+        writer, self._writer = self._writer, None
+        if self._store and writer:
+            self._store.leave(self._group, self._streams, writer.id)
 
     def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> None:
         """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
@@ -210,6 +217,7 @@ class Checkpointer:
 
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
         error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
+        self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
         if is_copy and self._refusal_log.is_due():
             self._refusal_log.reset(_REMIND_SECONDS)
             _log.error("%s", error, extra={"action": "copy_refused"})

@@ -233,6 +233,7 @@ class Worker:
         with suppress(DatabaseUnavailable, StaleConsumer):  # without a checkpoint, they are released instead
             self._held.acknowledge()
         self._held.release_all()
+        self._checkpointer.leave()
         if self._subscription.opened:
             self._subscription.remove_workers([self._name])
 

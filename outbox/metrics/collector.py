@@ -119,9 +119,10 @@ class Metrics(Collector):
                 self._observe("outbox_consumer_batch_seconds", (consumer,), Durations.of([seconds]))
             case Applied(consumer, histogram):
                 self._observe("outbox_consumer_latency_seconds", (consumer,), histogram)
-            case Paused(consumer, dead_letters, waiting):
+            case Paused(consumer, dead_letters, waiting, copy):
                 self._set("outbox_consumer_paused", (consumer, "dead_letters"), dead_letters)
                 self._set("outbox_consumer_paused", (consumer, "waiting"), waiting)
+                self._set("outbox_consumer_paused", (consumer, "copy"), copy)
             case OpenGaps(consumer, conditions):
                 for condition, gaps in conditions:
                     self._set("outbox_consumer_gaps", (consumer, condition), gaps)

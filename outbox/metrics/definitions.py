@@ -135,8 +135,8 @@ METRICS: Final = (
         ("consumer", "reason"),
         "0 or 1",
         "consumer",
-        "1 while paused. reason is dead_letters (too many recent dead letters; processing stops) or waiting (too many"
-        " events await a retry; reading stops).",
+        "1 while paused. reason is dead_letters (too many recent dead letters; processing stops), waiting (too many"
+        " events await a retry; reading stops) or copy (another database consumes the same streams).",
     ),
     Metric(
         "outbox_loop_progress_seconds",

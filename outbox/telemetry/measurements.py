@@ -152,11 +152,13 @@ class Paused:
     Attributes:
         dead_letters: Processing is paused because of too many dead letters.
         waiting: Reading is paused because too many events await a retry.
+        copy: Processing is paused because the consumer's database is refused as a copy.
     """
 
     consumer: str
     dead_letters: bool
     waiting: bool
+    copy: bool = False
 
 
 @dataclass(frozen=True, slots=True)

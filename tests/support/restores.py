@@ -62,7 +62,7 @@ class Scene:
             database.restore(backup)
         return database
 
-    def worker(self, database=None, consumer=None, **settings):
+    def worker(self, database=None, consumer=None, observer=None, **settings):
         given = {
             "database_url": (database or self.production).url,
             "redis_url": self.outbox.redis_url,
@@ -70,7 +70,7 @@ class Scene:
             "takeover_seconds": TAKEOVER,
             "block_seconds": 0.001,
         }
-        worker = Worker(consumer or self.consumer, ConsumerSettings(**given | settings))
+        worker = Worker(consumer or self.consumer, ConsumerSettings(**given | settings), observer=observer)
         self._stack.callback(worker.close)
         return worker
 
@@ -105,7 +105,7 @@ class Scene:
             for name, value in self.redis.hgetall(key).items():
                 if name != b"verified":
                     seq, joined, seen = map(int, value.split(b":"))
-                    self.redis.hset(key, name, f"{seq}:{joined - seconds * 1000}:{seen - seconds * 1000}")
+                    self.redis.hset(key, name, f"{seq}:{joined - seconds * 1000}:{max(0, seen - seconds * 1000)}")
 
 
 def check(worker):

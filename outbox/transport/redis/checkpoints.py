@@ -32,7 +32,7 @@ class Checkpoint:
         writer: Identifies one run of one worker on one database.
         seq: The value that the writer committed to its row in ``consumer_checkpoints``.
         joined_ms: When the writer first saved a checkpoint.
-        seen_ms: When the writer was last active.
+        seen_ms: When the writer was last active, or 0 if it has stopped.
         idle_seconds: Time since `seen_ms`.
     """
 
@@ -95,6 +95,10 @@ class CheckpointStore:
     def touch(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
         """Record that the writer is active, without changing or recreating its checkpoint."""
         return self._write(group, dict.fromkeys(streams, ("touch", writer.hex)))
+
+    def leave(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
+        """Record that the writer has stopped. Its checkpoint remains."""
+        return self._write(group, dict.fromkeys(streams, ("leave", writer.hex)))
 
     def _write(self, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, TransportError]:
         replies = self._run(_WRITE, group, calls)

@@ -10,6 +10,7 @@ import pytest
 from consumer import Consumer
 from consumer.ledger.checkpoints import Checkpoints
 from outbox.errors import DatabaseUnavailable
+from outbox.telemetry import Paused
 from outbox.transport.redis.acl import users
 from tests.support.relay_harness import TOPIC, clerk, ledger, note
 from tests.support.restores import actions, back_up_then_apply, check, refusal
@@ -40,12 +41,14 @@ def test_copy_is_refused_while_production_is_active(scenes, consumer, caplog):
     scene = scenes(consumer=consumer)
     production = scene.worker()
     copy = scene.database(back_up_then_apply(scene, production))
-    staging = scene.worker(copy)
+    observed = []
+    staging = scene.worker(copy, observer=observed.append)
     scene.publish(3)
     refusal(staging)
     scene.apply(production, 0)
     assert refusal(staging).is_copy
     assert len(copy.effects()) == 2
+    assert [each.copy for each in observed if isinstance(each, Paused)] == [False, True]
     check(production)
     assert (scene.production.gaps(), actions(caplog)) == ([], {"copy_refused"})
 
@@ -61,6 +64,15 @@ def test_refused_copy_does_not_take_over_while_production_restarts(scene):
     assert not refusal(scene.worker(copy)).is_permanent
     scene.redis.delete(scene.key)
     refusal(staging)
+
+
+def test_restored_database_does_not_wait_for_a_worker_that_has_stopped(scene, caplog):
+    first = scene.worker()
+    backup = back_up_then_apply(scene, first)
+    first.close()
+    scene.production.restore(backup)
+    check(scene.worker())
+    assert "database_restored" in actions(caplog)
 
 
 def test_rolling_restart_opens_no_gap_and_leaves_no_old_checkpoints(scene, caplog):

@@ -42,7 +42,7 @@ BOUNDED = {
     "loop": {"relay", "worker-0", "worker-1"},
     "outcome": set(Outcome),
     "queue": {"mail"},
-    "reason": {"dead_letters", "waiting"},
+    "reason": {"dead_letters", "waiting", "copy"},
     "server": {"postgresql", "redis"},
     "status": {"ready", "delayed", "running", "orphaned"},
     "stream": {"payments", "accounts", "queue/mail"},
