@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, LiteralString
+from typing import TYPE_CHECKING, Any, LiteralString
 
-import sqlalchemy
 from psycopg import sql
 
 from outbox.postgres.schema import COLUMNS
-from outbox.tables import outbox_table
+
+if TYPE_CHECKING:
+    import sqlalchemy
 
 
 @lru_cache(maxsize=256)
@@ -35,5 +36,9 @@ def insert(schema: str, events: int) -> LiteralString:
 
 def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchemy.Insert:
     """Return the same INSERT as a SQLAlchemy expression, for other drivers and for ``schema_translate_map``."""
+    import sqlalchemy  # imported lazily: the relay imports this package and does not need SQLAlchemy
+
+    from outbox.tables import outbox_table
+
     values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
     return sqlalchemy.insert(outbox_table(schema)).inline().values(values)
