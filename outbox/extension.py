@@ -19,7 +19,7 @@ from psycopg import Connection
 
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
-from outbox.transport.reports import FailureSummary
+from outbox.transport.reports import FailureSummary, GapSummary
 
 _log = logging.getLogger("outbox")
 _loading = threading.Lock()
@@ -84,6 +84,9 @@ class ConsumerExtension(Protocol):
     def failure_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
         """Summarize waiting events and dead letters by consumer. Reads a bounded number of rows per consumer."""
 
+    def gap_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
+        """Return the ranges of events that each consumer may lack. Scans a table that is usually empty."""
+
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
@@ -108,7 +111,7 @@ class _MissingExtension:
         return None
 
     ledger_rows = dead_letters = waiting_events = _unreadable
-    count_dead_letters = count_waiting_events = failure_summaries = subscriptions = _unreadable
+    count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
         return {}

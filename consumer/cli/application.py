@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import typer
 
-from consumer.cli import dead_letters, jobs, monitoring, recovery, services, setup
+from consumer.cli import dead_letters, gaps, jobs, monitoring, recovery, services, setup
 from outbox.cli.commands import Version, run_app
 
 app = typer.Typer(
@@ -31,6 +31,7 @@ _add_help_section("Setup", setup.migrate, setup.roles)
 _add_help_section("Services", services.run)
 _add_help_section("Monitoring", monitoring.status, monitoring.waiting, monitoring.doctor)
 _add_help_section("Recovery", recovery.reconcile, recovery.adopt, recovery.forget)
+app.add_typer(gaps.app, rich_help_panel="Recovery")
 for _group in (dead_letters.app, jobs.app):
     app.add_typer(_group, rich_help_panel="Dead letters and jobs")
 

@@ -27,7 +27,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty, print_failures
 from consumer.ledger import Ledger, Operations
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.inspection import gap_summaries, summarize_failures
 from consumer.operations.doctor import examine
 from consumer.operations.filters import parse_selection
 from consumer.settings import ConsumerSettings
@@ -65,6 +65,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         found = operations.totals(connection)
         explain_empty(connection, operations, len(found))
         failures = summarize_failures(connection, operations.schema, name)
+        gaps = gap_summaries(connection, operations.schema) or {}
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
@@ -85,7 +86,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
             f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
             "when they are requeued, discarded or older than that"
         )
-    _print_problems([ConsumerStatus(name, [], failures)])
+    _print_problems([ConsumerStatus(name, [], failures, gaps=gaps.get(name, []))])
     for label, reason, count, oldest, due in found:
         verb = "first failed" if label == "waiting" else "was dead-lettered"
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
@@ -101,8 +102,10 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
             found[name] = {"waiting": 0, "dead": 0}
             for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][label] += count
+        gaps = gap_summaries(connection, operations.schema) or {}
         consumers = [
-            ConsumerStatus(name, [], summarize_failures(connection, operations.schema, name)) for name in found
+            ConsumerStatus(name, [], summarize_failures(connection, operations.schema, name), gaps=gaps.get(name, []))
+            for name in found
         ]
     if as_json:
         typer.echo(json.dumps(found, indent=2))

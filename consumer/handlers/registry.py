@@ -78,7 +78,7 @@ class Consumer:
         session_factory: Callable[..., Any] | None = None,
     ) -> None:
         if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
-            raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, is {name!r}")
+            raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
         self.name = name
         for what, given in (("topics", topics), ("queues", queues)):
             if isinstance(given, str):
@@ -94,13 +94,13 @@ class Consumer:
             names = [f"{QUEUE_PREFIX}{queue}" for queue in queues] or topics
             self.topics = tuple(dict.fromkeys(check_topic(topic) for topic in names))
         except InvalidEvent as error:
-            raise SettingsError(f"{what}: one {error.rule}") from None
+            raise SettingsError(f"{what}: each name {error.rule}") from None
         if not self.topics:
             raise SettingsError(f"consumer {name}: needs at least one topic or queue")
         if not queues and any(map(is_queue, self.topics)):
             raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
         if start not in (None, "earliest"):
-            raise SettingsError(f'start: must be "earliest" or None, is {start!r}')
+            raise SettingsError(f'start: must be "earliest" or None, got {start!r}')
         if start and queues:
             raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
         self.start = start
@@ -203,7 +203,7 @@ class Consumer:
             )
         if not isinstance(order, Order):
             raise SettingsError(
-                f"consumer {self.name}: order must be Order.ANY, Order.LATEST or Order.NEXT, is {order!r}"
+                f"consumer {self.name}: order must be Order.ANY, Order.LATEST or Order.NEXT, got {order!r}"
             )
         if timeout_seconds is not None and not (
             isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= DAY_SECONDS
@@ -235,7 +235,7 @@ class Consumer:
 
     def _check_retry(self, retry: Retry | None) -> Retry | None:
         if retry is not None and not isinstance(retry, Retry):
-            raise SettingsError(f"consumer {self.name}: retry must be a Retry, is {retry!r}")
+            raise SettingsError(f"consumer {self.name}: retry must be a Retry, got {retry!r}")
         return retry
 
     def ignore(self, *types: str) -> None:
@@ -277,4 +277,4 @@ class Consumer:
 
     def _check_type(self, type: str) -> None:
         if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
-            raise SettingsError(f"consumer {self.name}: an event type has 1 to {MAX_NAME} characters, is {type!r}")
+            raise SettingsError(f"consumer {self.name}: an event type has 1 to {MAX_NAME} characters, got {type!r}")

@@ -2,37 +2,27 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import UTC
-from typing import Final, Literal, get_args
+from typing import Final
 
 from consumer.ledger.gaps import Gap
+from outbox.text.counts import format_count
 from outbox.transport import is_queue, topic_of
+from outbox.transport.reports import GapSummary
 
-Condition = Literal["backfilling", "stalled", "skipped", "expired"]
-CONDITIONS: Final[tuple[Condition, ...]] = get_args(Condition)
+CONDITIONS: Final = ("backfilling", "stalled", "skipped", "expired")
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
 
 
-@dataclass(frozen=True, slots=True)
-class GapReport:
-    """A gap that an operator should know about."""
-
-    gap: Gap
-    condition: Condition
-    problem: str
-    remedy: str
-
-
-def report(gap: Gap) -> GapReport | None:
+def summarize_gap(gap: Gap) -> GapSummary | None:
     """Describe a gap, or return None while there is no sign that events are missing."""
     name, stream = gap.consumer, gap.stream
     dismiss = f"consumer gaps dismiss {name} --stream {stream}"
     if gap.state == "expired":
         since = gap.retained_since.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC") if gap.retained_since else "now"
-        return GapReport(
-            gap,
+        return GapSummary(
+            stream,
             "expired",
             f"the database of consumer {name} was restored and may lack events of {stream} recorded before {since}, "
             "which the outbox no longer retains",
@@ -41,13 +31,16 @@ def report(gap: Gap) -> GapReport | None:
     if gap.state == "skipped":
         if not gap.events:
             return None
-        return GapReport(
-            gap,
+        return GapSummary(
+            stream,
             "skipped",
-            f"consumer {name} skipped {gap.events} events of {stream} that were trimmed before it first started",
+            f"consumer {name} skipped {format_count(gap.events, 'event')} of {stream}, trimmed from Redis before it "
+            "first started",
             f'To receive them, set Consumer(start="earliest") or run: outbox replay --topic {topic_of(stream)} '
             f"--group {name}. To ignore them, run: {dismiss}",
+            gap.through,
         )
+    through = gap.through if gap.cause == "late" else None
     if gap.idle_seconds is None:
         return None
     reason = {
@@ -57,20 +50,22 @@ def report(gap: Gap) -> GapReport | None:
     }[gap.cause]
     work = "check" if gap.cause == "unverified" or is_queue(stream) else "backfill"
     if gap.idle_seconds > STALLED_SECONDS:
-        return GapReport(
-            gap,
+        return GapSummary(
+            stream,
             "stalled",
             f"consumer {name} needs a {work} of {stream} because {reason}, but it has not advanced for "
             f"{gap.idle_seconds:.0f} s",
             "Check that the consumer and an up-to-date relay are running and not paused, and that both have the "
             "permissions that `outbox acl` prints",
+            through,
         )
     if gap.cause == "unverified":
         return None
-    events = f" (at most {gap.events} events remain)" if gap.events else ""
-    return GapReport(
-        gap,
+    events = f" (at most {format_count(gap.events, 'event')} left)" if gap.events else ""
+    return GapSummary(
+        stream,
         "backfilling",
         f"consumer {name} is running a {work} of {stream} because {reason}{events}",
         "No action is needed while the consumer and the relay are running",
+        through,
     )

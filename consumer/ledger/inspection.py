@@ -11,8 +11,10 @@ from typing import Any, LiteralString
 
 from psycopg import Connection, sql
 
+from consumer.ledger.gap_reports import summarize_gap
+from consumer.ledger.gaps import list_gaps
 from outbox.extension import FailureRecord, LedgerRow
-from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary
+from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary, GapSummary
 
 
 def ledger_rows(
@@ -71,6 +73,17 @@ def failure_summaries(connection: Connection[Any], schema: str) -> dict[str, lis
         return None
     names = {name for table in tables for name in _consumers(connection, schema, table)}
     return {name: summarize_failures(connection, schema, name) for name in sorted(names)}
+
+
+def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
+    """Return the gaps that an operator should know about, by consumer."""
+    if not _readable(connection, schema, "consumer_gaps"):
+        return None
+    found: dict[str, list[GapSummary]] = {}
+    for gap in list_gaps(connection, schema):
+        if summary := summarize_gap(gap):
+            found.setdefault(gap.consumer, []).append(summary)
+    return found
 
 
 def summarize_failures(connection: Connection[Any], schema: str, consumer: str) -> list[FailureSummary]:

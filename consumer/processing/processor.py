@@ -13,6 +13,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, LeasedRetry, Ledger
+from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import summarize_failures
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
@@ -23,7 +24,7 @@ from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions, connect, driver_connection
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
-from outbox.transport.reports import FailureSummary
+from outbox.transport.reports import FailureSummary, GapSummary
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -130,35 +131,40 @@ class Processor:
 
     def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[LeasedRetry], float | None]:
         """Lease events that are due for a retry; see `Ledger.retries.lease`."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             return self._ledger.retries.lease(raw, seconds, limit, suspects)
 
     def leased(self, token: uuid.UUID) -> list[LeasedRetry]:
         """Return the unfinished events of a lease."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             return self._ledger.retries.leased_by(raw, token)
 
     def release(self, waiting: Sequence[LeasedRetry]) -> None:
         """Release leased events that were not started."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             self._ledger.retries.release(raw, waiting)
 
     def wake(self) -> None:
         """Make parked events due if their type now has a handler."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             self._ledger.retries.wake_types(raw, self._consumer.types, _WAKE_LIMIT)
 
     def count_failures(self, seconds: float, max_dead: int, max_retries: int) -> tuple[int, int]:
         """Count the dead letters of the last `seconds` and the scheduled retries, each up to its limit."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             return self._ledger.dead_letters.count_recent(raw, seconds, max_dead), self._ledger.retries.count(
                 raw, max_retries
             )
 
     def summarize_failures(self) -> list[FailureSummary]:
         """Summarize the waiting events and dead letters."""
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             return summarize_failures(raw, self._ledger.schema, self._ledger.consumer)
+
+    def summarize_gaps(self) -> list[GapSummary]:
+        """Summarize the gaps that an operator should know about."""
+        with self.autocommit() as raw:
+            return [summary for gap in self._ledger.gaps.all(raw) if (summary := summarize_gap(gap))]
 
     def query(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """Call an idempotent ledger function in autocommit mode.
@@ -167,20 +173,21 @@ class Processor:
         """
         connected = False
         try:
-            with self._autocommit() as raw:
+            with self.autocommit() as raw:
                 connected = True
                 return work(raw, *args, **kwargs)
         except DatabaseUnavailable:
             if not connected:
                 raise
-        with self._autocommit() as raw:
+        with self.autocommit() as raw:
             return work(raw, *args, **kwargs)
 
     def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
 
     @contextmanager
-    def _autocommit(self) -> Iterator[Connection]:
+    def autocommit(self) -> Iterator[Connection]:
+        """Yield the worker's connection in autocommit mode. Database errors raise `DatabaseUnavailable`."""
         with connect(self._engine) as connection:
             try:
                 raw = driver_connection(connection)

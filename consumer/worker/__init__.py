@@ -5,6 +5,7 @@
 - `fetcher`: alternates between `reader` (with `prefetch`), `reclaim` and `retries`, subject to `limits`.
 - `held`, `claims`: ownership, renewal, acknowledgement and release of deliveries.
 - `checkpoints`, `takeover`: detect a restored or copied database.
+- `gaps`, `backfill`: request the events that the database may lack.
 - `background`: periodic tasks that continue during a handler call.
 - `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
 - `slow_handlers`: logs handler calls that approach the liveness limit.

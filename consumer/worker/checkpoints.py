@@ -228,7 +228,7 @@ class Checkpointer:
         _log.warning(
             "the database of consumer %s lacks commits that its group has acknowledged, after a restore, a failover "
             "or the use of another database; the missing events are requested from the outbox. "
-            "Follow the progress with: consumer gaps %s",
+            "Follow the progress with: consumer gaps list %s",
             self._group,
             self._group,
             extra={"action": "database_restored"},

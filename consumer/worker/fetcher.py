@@ -10,6 +10,7 @@ from consumer.processing.outcomes import DEAD, PARKED, RETRY, Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.gaps import GapTracker
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.limits import FailureLimits
 from consumer.worker.reader import DeliveryReader
@@ -40,6 +41,7 @@ class Fetcher:
         self.reader = DeliveryReader(context, subscription, sizer, held)
         self.retries = RetryPoller(context, processor, sizer, suspects)
         self.limits = FailureLimits(context, processor)
+        self._gaps = GapTracker(context, subscription, processor.autocommit)
         self._reclaimer = Reclaimer(context, subscription, sizer, held)
         self._idle = False  # the last read was empty
         self._suspect_ran = False
@@ -51,6 +53,7 @@ class Fetcher:
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
+        self._gaps.run_due()
         if self._held.suspects and not self._suspect_ran and self._reclaimer.suspects_timer.is_due():
             return self._next_suspect()
         self._suspect_ran = False
@@ -90,7 +93,9 @@ class Fetcher:
         """
         if self._subscription.usable is None:
             return []
-        due = min(self.retries.timer.due_at, self.retries.wake_timer.due_at, self.limits.timer.due_at)
+        due = min(
+            self.retries.timer.due_at, self.retries.wake_timer.due_at, self.limits.timer.due_at, self._gaps.timer.due_at
+        )
         if not self.limits.too_many_retries:  # otherwise reclaiming is paused too
             due = min(0.0 if self._held.suspects else self._reclaimer.timer.due_at, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max(0.0, due - time.monotonic()))

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
 from consumer.ledger import Connection, Ledger
-from consumer.ledger.gap_reports import CONDITIONS, GapReport, report
+from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
 from consumer.worker.backfill import Backfiller, request_for
 from consumer.worker.context import WorkerContext
@@ -109,7 +109,7 @@ class GapTracker:
                     held_back.add(gap.stream)
         self._subscription.held_back = held_back
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
-        self._report([found for gap in gaps if (found := report(gap))])
+        self._report(gaps)
         self.timer.reset(delay)
 
     def _load(self, connection: Connection) -> list[Gap]:
@@ -164,12 +164,13 @@ class GapTracker:
                 extra={"action": "backfill_denied", "stream": gap.stream},
             )
 
-    def _report(self, reports: Sequence[GapReport]) -> None:
-        counts = Counter(found.condition for found in reports)
+    def _report(self, gaps: Sequence[Gap]) -> None:
+        reports = [(gap, found) for gap in gaps if (found := summarize_gap(gap))]
+        counts = Counter(found.condition for _, found in reports)
         self._observe(OpenGaps(self._consumer.name, tuple((name, counts[name]) for name in CONDITIONS)))
         previous, self._logged = self._logged, {}
-        for found in reports:
-            gap, key = found.gap, (found.gap.stream, found.condition)
+        for gap, found in reports:
+            key = gap.stream, found.condition
             timer = self._logged[key] = previous.get(key, Timer())
             if timer.is_due():
                 timer.reset(_REMIND_SECONDS)

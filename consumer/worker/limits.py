@@ -28,7 +28,7 @@ class FailureLimits:
         self._settings = context.settings
         self._observe = context.observe
         self._processor = processor
-        self._reporter = StatusReporter(context, processor.summarize_failures)
+        self._reporter = StatusReporter(context, processor.summarize_failures, processor.summarize_gaps)
         self.timer = Timer()
         self._logged_at = float("-inf")
         self.too_many_dead = self.too_many_retries = False

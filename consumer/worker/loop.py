@@ -134,7 +134,11 @@ class Worker:
         )
         self._state.begin(self._name)
         self._checkpointer = Checkpointer(
-            context, self._processor, subscription.streams, lambda: bool(self._held.running), lambda: None
+            context,
+            self._processor,
+            subscription.streams,
+            lambda: bool(self._held.running),
+            subscription.gaps_timer.trigger,
         )
         self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
         held = self._held

@@ -15,6 +15,7 @@ from consumer.ledger import Ledger
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
+from consumer.worker.gaps import register_new_topics
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
@@ -43,6 +44,7 @@ class Maintenance:
     """Runs a worker's periodic checks and cleanup between groups of deliveries."""
 
     def __init__(self, context: WorkerContext, engine: sqlalchemy.Engine, subscription: Subscription) -> None:
+        self._context = context
         self._consumer = context.consumer
         self._settings = context.settings
         self._transport = context.transport
@@ -131,9 +133,12 @@ class Maintenance:
 
         def work(raw: psycopg.Connection[Any]) -> None:
             nonlocal more
+            register_new_topics(self._context, self._ledger, raw)
             new = self._ledger.retention.register(raw, self._settings.ledger_retention_days * DAY_SECONDS, oldest)
             if not self._consumer.has_queues:
                 self._log_new_topics(new)
+            if new:
+                self._subscription.gaps_timer.trigger()
             if any(since is not None for since, _ in oldest.values()):
                 more = self._purge(raw)
 

@@ -1,4 +1,4 @@
-"""Report the consumer's topics, failures and pause state to Redis, for `outbox status` and the dashboard."""
+"""Report the consumer's topics, failures, gaps and pause state to Redis, for `outbox status` and the dashboard."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from consumer.worker.context import WorkerContext
 from outbox.errors import StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.transport import Router
-from outbox.transport.reports import FailureSummary
+from outbox.transport.reports import FailureSummary, GapSummary
 
 _log = logging.getLogger("consumer.worker")
 
@@ -20,10 +20,15 @@ _REPORT_SECONDS, _RETRY_SECONDS = 4.0, 30.0
 class StatusReporter:
     """Writes the consumer's report. A Redis failure never interrupts processing."""
 
-    def __init__(self, context: WorkerContext, summarize: Callable[[], list[FailureSummary]]) -> None:
+    def __init__(
+        self,
+        context: WorkerContext,
+        summarize: Callable[[], list[FailureSummary]],
+        summarize_gaps: Callable[[], list[GapSummary]],
+    ) -> None:
         self._consumer = context.consumer
         self._reports = context.transport.reports if isinstance(context.transport, Router) else None
-        self._summarize = summarize
+        self._summarize, self._summarize_gaps = summarize, summarize_gaps
         self._timer = Timer()
         self._state: tuple[str | None, bool] = (None, False)
         self._denial_logged = False
@@ -36,11 +41,11 @@ class StatusReporter:
         """
         if self._reports is None or not (self._timer.is_due() or (paused, failing) != self._state):
             return
-        failures = self._summarize()
+        failures, gaps = self._summarize(), self._summarize_gaps()
         self._state = paused, failing
         self._timer.reset(_REPORT_SECONDS)
         try:
-            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused)
+            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused, gaps)
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
             if isinstance(error, StreamUnusable) and not self._denial_logged:

@@ -66,7 +66,10 @@ class Subscription:
             if now >= self.unreadable[stream]:
                 self.unreadable[stream] = now + _REMIND_SECONDS
                 _log.warning(
-                    "stream %s cannot be read: %s", stream, error, extra={"action": "stream_failed", "stream": stream}
+                    "stream %s cannot be read: %s; it is retried while the other streams continue",
+                    stream,
+                    error,
+                    extra={"action": "stream_failed", "stream": stream},
                 )
         self.usable = [stream for stream in self.streams if stream not in unusable]
         if not self.usable:

@@ -15,6 +15,7 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import one_line
 from outbox.transport import ServerFacts, is_queue, is_too_old
 from outbox.transport.router import Router
+from outbox.transport.stream.probes import RECOVERY_PROBES, command_name
 
 _WAITAOF_AT_LEAST = (7, 2)
 
@@ -218,7 +219,7 @@ def _unmet_wait_settings(facts: ServerFacts, settings: RelaySettings) -> Iterato
 
 
 def check_acl(router: Router, streams: Sequence[str], side: Literal["relay", "consumer"]) -> Iterator[Finding]:
-    """Check ACL permissions on results streams by probing commands without side effects.
+    """Check ACL permissions on these streams by probing commands without side effects.
 
     A full probe is slow, so streams beyond the first `_FULL_PROBES` get one only if they fail a read and write probe.
     """
@@ -233,8 +234,11 @@ def check_acl(router: Router, streams: Sequence[str], side: Literal["relay", "co
         more = f" and {len(denied_streams) - 3} more" if len(denied_streams) > 3 else ""
         what = f"this user may not run {', '.join(commands)} on stream {', '.join(denied_streams[:3])}{more}"
         names = " ".join(f"+{command.lower().replace(' ', '|')}" for command in commands)
-        do = f"Allow results commands and the stream's keys: ACL SETUSER … {names}"
-        if streams:
+        do = f"Allow these commands and the stream's keys: ACL SETUSER … {names}"
+        if set(commands) <= set(map(command_name, RECOVERY_PROBES[side])) and not any(map(is_queue, denied_streams)):
+            what += ", so a restored consumer database is not detected or backfilled"
+            yield warning("redis-rights", what, "Apply the output of `outbox acl` again.")
+        elif streams:
             yield error("redis-rights", what, do)
         else:
             yield warning("redis-rights", f"{what} (a placeholder name, because no stream exists yet)", do)

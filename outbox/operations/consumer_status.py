@@ -22,10 +22,13 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     failures = extension.failure_summaries(connection, schema)
     if failures is None:
         return {}
-    topics: dict[str, list[str]] = {name: [] for name in failures}
+    gaps = extension.gap_summaries(connection, schema) or {}
+    topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps)}
     for name, topic, _ in extension.subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
-    return {name: ConsumerStatus(name, topics[name], failures.get(name, [])) for name in topics}
+    return {
+        name: ConsumerStatus(name, topics[name], failures.get(name, []), gaps=gaps.get(name, [])) for name in topics
+    }
 
 
 def merge_consumers(
@@ -39,7 +42,7 @@ def merge_consumers(
     merged = dict(stored)
     for name, report in reports.items():
         if name in stored:
-            merged[name] = replace(report, failures=stored[name].failures)
+            merged[name] = replace(report, failures=stored[name].failures, gaps=stored[name].gaps)
         elif any(topic not in foreign_topics for topic in report.topics):
             merged[name] = report
     return [merged[name] for name in sorted(merged)]

@@ -21,7 +21,7 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary
+from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary, GapSummary
 
 #: Backlog age that a routine restart of a relay or consumer stays below.
 _RESTART_SECONDS: Final = 10.0
@@ -54,7 +54,7 @@ def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> li
 
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
-    """Report a consumer's pause, failing events, dead letters and parked events."""
+    """Report a consumer's pause, failing events, dead letters, parked events and gaps."""
     name, noun = consumer.name, "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
     retrying, parked, dead = (
         [each for each in consumer.failures if each.state == state] for state in ("retrying", "parked", "dead")
@@ -84,6 +84,14 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             f"consumer {name} has {_describe(parked, f'parked {noun}')}: {_causes(parked)}",
             f"They wait for a handler (no_handler) or an earlier version (gap). List them: consumer waiting {name}",
         )
+    yield from map(gap_problem, consumer.gaps)
+
+
+def gap_problem(gap: GapSummary) -> Finding:
+    """Report a range of events that a consumer's database may lack."""
+    if gap.condition in ("stalled", "expired"):
+        return error("consumer-gap", gap.problem, gap.remedy)
+    return warning("consumer-gap", gap.problem, gap.remedy)
 
 
 def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str) -> Finding:

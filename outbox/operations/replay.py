@@ -293,7 +293,9 @@ class _ReplayPublisher:
                 length, read_at = self._lengths[stream]
                 self._lengths[stream] = length + len(rows), read_at
                 return True
-        raise TransportError(f"could not append to stream {stream} because of concurrent writes", "BUSY")
+        raise TransportError(
+            f"could not append to stream {stream} because of concurrent writes; run the replay again", "BUSY"
+        )
 
     def _is_replay_stream(self, stream: str) -> bool:
         return bool(self._consumer) and not is_queue(stream)

@@ -25,6 +25,7 @@ from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
+from outbox.transport.reports import GapSummary
 
 __all__ = ["Newest", "Trace", "newest_events", "trace"]
 
@@ -88,10 +89,26 @@ def trace(
                 ledger=consumer_extension().ledger_rows(connection, consumer_schema, event_id, declared),
                 paused=pause.reason if pause else None,
             )
+            gaps = consumer_extension().gap_summaries(connection, consumer_schema) or {}
+            local = {name for name, *_ in consumer_extension().subscriptions(connection, consumer_schema) or ()}
         try:
-            return _add_redis_state(transport, found, declared)
+            found = _add_redis_state(transport, found, declared)
+            gaps |= {name: report.gaps for name, report in transport.reports.read().items() if name not in local}
         except TransportError as error:
-            return replace(found, groups=_groups_from_progress(found, declared), redis_error=str(error))
+            found = replace(found, groups=_groups_from_progress(found, declared), redis_error=str(error))
+        return _mark_skipped(found, gaps)
+
+
+def _mark_skipped(found: Trace, gaps: dict[str, list[GapSummary]]) -> Trace:
+    """Correct the state of consumers that first started after the event was trimmed. Their progress includes it."""
+    if not found.sealed or found.entry:
+        return found
+    groups, applied = {group.name: group for group in found.groups}, {row.consumer for row in found.ledger or ()}
+    for name in gaps.keys() - applied:
+        for gap in gaps[name]:
+            if gap.stream == found.stream and gap.through and (not found.batch or found.batch.seq <= gap.through):
+                groups[name] = GroupTrace(name, "skipped", gap=gap)
+    return replace(found, groups=[groups[name] for name in sorted(groups)])
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from outbox.store import OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import JobState, queue_of
+from outbox.transport.reports import GapSummary
 
 #: Longer delays are reported as problems.
 _OVERDUE_SECONDS = 5.0
@@ -45,15 +46,18 @@ class GroupTrace:
     """A consumer group's delivery state for the event.
 
     Attributes:
-        state: ``undelivered``, ``pending`` (delivered but not acknowledged), ``acknowledged`` or ``unknown``.
+        state: ``undelivered``, ``pending`` (delivered but not acknowledged), ``acknowledged``, ``skipped`` (trimmed
+            before the consumer first started) or ``unknown``.
         by: The process that has held the pending delivery for `seconds`, after `count` deliveries.
+        gap: For ``skipped``, the gap that contains the event.
     """
 
     name: str
-    state: Literal["undelivered", "pending", "acknowledged", "unknown"]
+    state: Literal["undelivered", "pending", "acknowledged", "skipped", "unknown"]
     by: str | None = None
     seconds: float | None = None
     count: int = 0
+    gap: GapSummary | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +232,7 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
             "consumer",
             "no consumer has subscribed yet",
             "open",
-            "start one with `consumer run`; it will receive all retained events",
+            "start one with `consumer run`; it will receive the events still in Redis",
         )
     outcomes = {row.consumer: row for row in found.ledger or ()}
     for row in sorted(outcomes.values(), key=lambda row: row.processed_at):
@@ -280,6 +284,9 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
             "open",
             "if that process has crashed, another reclaims the event within CONSUMER_CLAIM_SECONDS",
         )
+    if gap := group.gap:
+        state: State = "open" if gap.condition == "backfilling" else "wrong"
+        return TraceStep(None, "consumer", f"not delivered to {name}: {gap.problem}", state, gap.remedy)
     if group.state == "undelivered":
         return TraceStep(
             None,
@@ -291,7 +298,7 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     if group.state == "acknowledged":
         where = "the consumer tables are in another database or schema (CONSUMER_SCHEMA)"
         if found.ledger is not None:
-            where = f"no ledger row was found: {where}, or the row has expired"
+            where = f"no ledger row was found: {where}, the row has expired, or the event predates the consumer"
         return TraceStep(
             None,
             "consumer",

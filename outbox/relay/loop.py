@@ -11,6 +11,7 @@ from typing import TypeVar
 import psycopg
 
 from outbox.errors import AlreadySealed, NotYetSafe, OutboxError, TransportError, TransportUnavailable
+from outbox.relay.backfill import BackfillServer
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.context import Counts, RelayContext
@@ -65,6 +66,7 @@ class Relay:
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
         self._catch_up = CatchUp(context, streams, epochs, backpressure, failures)
         self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up)
+        self._backfills = BackfillServer(context, streams, epochs)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False
@@ -177,6 +179,7 @@ class Relay:
             self._inspector.run(counts)
         self._drain(counts)
         self._backpressure.write_pauses(self._context.connect())
+        self._backfills.run_due()
         if self._maintenance.retention_timer.is_due():
             self._maintenance.apply_retention()
 

@@ -47,6 +47,22 @@ class FailureSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class GapSummary:
+    """A range of a stream that a consumer's database may lack.
+
+    Attributes:
+        condition: ``backfilling``, ``stalled``, ``skipped`` or ``expired``.
+        through: If the range predates the consumer's first start, its last batch.
+    """
+
+    stream: str
+    condition: str
+    problem: str
+    remedy: str
+    through: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumerStatus:
     """A consumer's subscriptions and failures.
 
@@ -61,6 +77,7 @@ class ConsumerStatus:
     failures: list[FailureSummary] = field(default_factory=list)
     paused: str | None = None
     reported_seconds: float | None = None
+    gaps: list[GapSummary] = field(default_factory=list)
 
 
 class ConsumerReports:
@@ -70,9 +87,23 @@ class ConsumerReports:
         self._servers = servers
         self._key = prefix + REPORTS_KEY
 
-    def write(self, name: str, topics: Sequence[str], failures: Sequence[FailureSummary], paused: str | None) -> None:
+    def write(
+        self,
+        name: str,
+        topics: Sequence[str],
+        failures: Sequence[FailureSummary],
+        paused: str | None,
+        gaps: Sequence[GapSummary] = (),
+    ) -> None:
         """Replace a consumer's report."""
-        text = json.dumps({"topics": list(topics), "failures": [asdict(each) for each in failures], "paused": paused})
+        text = json.dumps(
+            {
+                "topics": list(topics),
+                "failures": [asdict(each) for each in failures],
+                "paused": paused,
+                "gaps": [asdict(each) for each in gaps],
+            }
+        )
         answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
 
     def read(self) -> dict[str, ConsumerStatus]:
@@ -109,4 +140,15 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         )
         for each in report["failures"]
     ]
-    return ConsumerStatus(name, list(map(str, report["topics"])), failures, str(report["paused"] or "") or None, age)
+    gaps = [
+        GapSummary(
+            str(each["stream"]),
+            str(each["condition"]),
+            str(each["problem"]),
+            str(each["remedy"]),
+            None if each["through"] is None else int(each["through"]),
+        )
+        for each in report.get("gaps", ())
+    ]
+    topics = list(map(str, report["topics"]))
+    return ConsumerStatus(name, topics, failures, str(report["paused"] or "") or None, age, gaps)

@@ -7,7 +7,7 @@ from typing import Any
 
 from consumer import Consumer
 from consumer.ledger import Ledger
-from consumer.ledger.gap_reports import report
+from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import Cause, Gap, list_gaps
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -90,7 +90,7 @@ class BackfillHarness(RelayHarness):
         return list_gaps(self.db, "public")
 
     def conditions(self) -> list[str]:
-        return [found.condition for gap in self.gaps() if (found := report(gap))]
+        return [found.condition for gap in self.gaps() if (found := summarize_gap(gap))]
 
     def applied(self) -> list[str]:
         """Return the event ID of each effect, in order."""

@@ -15,10 +15,11 @@ from outbox.transport.reports import REPORTS_KEY
 _ALWAYS: Final = "info time eval evalsha exists hmget cluster|slots cluster|info asking"
 _INSPECT_STREAMS: Final = "xrange xrevrange xpending xinfo|stream xinfo|groups xinfo|consumers"
 _STREAMS: Final = {
-    "relay": f"{_INSPECT_STREAMS} hset hdel hincrby xadd xtrim xgroup|destroy xgroup|delconsumer",
-    # Consumers also remove stale consumer names and trim their own replay streams.
-    "consumer": f"{_INSPECT_STREAMS} hdel hincrby xgroup|create xreadgroup xack xclaim xtrim xgroup|delconsumer",
-    "monitor": _INSPECT_STREAMS,
+    "relay": f"{_INSPECT_STREAMS} hgetall hset hdel hincrby xadd xtrim xgroup|destroy xgroup|delconsumer",
+    # Consumers also store checkpoints, request backfills, remove stale consumer names and trim their replay streams.
+    "consumer": f"{_INSPECT_STREAMS} hget hgetall hset hdel hincrby xgroup|create xreadgroup xack xclaim xtrim "
+    "xgroup|delconsumer",
+    "monitor": f"{_INSPECT_STREAMS} hgetall",
 }
 _INSPECT_QUEUES: Final = (
     "smembers hget hgetall hkeys hlen hexists llen lrange lindex zcard zscore zcount zrange zrevrange zrangebyscore "

@@ -28,6 +28,7 @@ from outbox.errors import (
     TransportError,
     TransportUnavailable,
 )
+from outbox.transport.redis.backfill import BackfillChannel
 from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
@@ -60,6 +61,7 @@ class RelayedTransport:
         self._servers = client if isinstance(client, Server | Cluster) else Server(client)
         self._prefix = prefix
         self._wait = wait or Wait()
+        self.backfills = BackfillChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
         self._bulk_limit = _MIN_BULK_BYTES  # the largest size known to be accepted
 

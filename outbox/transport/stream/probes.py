@@ -76,6 +76,16 @@ PROBES: dict[str, list[Command]] = {
         (b"ZPOPMIN", STREAM_KEY),
     ],
 }
+#: Stream commands for checkpoints and backfills. Delivery works without them, and earlier ACLs lack some.
+RECOVERY_PROBES: dict[str, list[Command]] = {
+    "relay": [(b"HGETALL", METADATA_KEY)],
+    "consumer": [
+        (b"HGET", METADATA_KEY, "batch"),
+        (b"HGETALL", METADATA_KEY),
+        (b"HSET", METADATA_KEY, "batch", "", "odd"),
+        (b"HDEL", METADATA_KEY, _MISSING_GROUP),
+    ],
+}
 #: Probes for key access. Once all commands are verified on one stream, these suffice for the other streams.
 KEY_ACCESS_COMMANDS = (b"XRANGE", b"XADD", b"XACK", b"HMGET", b"HSET", b"LLEN", b"ZADD")
 #: Additional commands that both roles need in a cluster.
@@ -83,7 +93,7 @@ CLUSTER_PROBES: list[Command] = [(b"CLUSTER", b"SLOTS"), (b"CLUSTER", b"INFO"), 
 
 
 def probes_for(stream: str, side: Literal["relay", "consumer"]) -> list[Command]:
-    return PROBES["queue" if is_queue(stream) else side]
+    return PROBES["queue"] if is_queue(stream) else [*PROBES[side], *RECOVERY_PROBES[side]]
 
 
 def command_name(probe: Command) -> str:

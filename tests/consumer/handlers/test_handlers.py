@@ -71,10 +71,13 @@ def test_each_queue_has_its_own_topic() -> None:
         ({"queues": []}, "at least one topic or queue"),
         ({"topics": ["queue/mail"]}, "topics: a name refers to a queue; use queues="),
         *[
-            ({"queues": [name]}, "queues: one of a queue must be queue/ and a name that matches")
+            ({"queues": [name]}, "queues: each name of a queue must be queue/ and a name that matches")
             for name in ("a/b", "queue/mail", "")
         ],
-        *[({"queues": [name]}, "queues: one must match") for name in ("a:processing", "b{x}", " ", "a\n", "x" * 201)],
+        *[
+            ({"queues": [name]}, "queues: each name must match")
+            for name in ("a:processing", "b{x}", " ", "a\n", "x" * 201)
+        ],
     ],
 )
 def test_o_90_invalid_queues_are_rejected(arguments: dict[str, Any], rule: str) -> None:
@@ -100,7 +103,7 @@ def test_job_handlers_are_registered_separately() -> None:
 
 @pytest.mark.parametrize("topic", ["", "a b", "a:0", "{a}", 7, None])
 def test_invalid_topics_are_rejected(topic: Any) -> None:
-    with pytest.raises(SettingsError, match="topics: one must match"):
+    with pytest.raises(SettingsError, match="topics: each name must match"):
         Consumer("wallet", topics=["payments", topic])
 
 
@@ -269,7 +272,7 @@ def registered(consumer: Consumer, kind: str) -> Registered:
 
 @pytest.mark.parametrize("order", ["latest", "LATEST", None, True])
 def test_invalid_order_is_rejected(wallet: Consumer, order: Any) -> None:
-    with pytest.raises(SettingsError, match=r"must be Order.ANY, Order.LATEST or Order.NEXT, is "):
+    with pytest.raises(SettingsError, match=r"must be Order.ANY, Order.LATEST or Order.NEXT, got "):
         wallet.on("paid", order=order)
 
 

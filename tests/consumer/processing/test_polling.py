@@ -144,6 +144,6 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
 
 
 def test_invalid_order_is_rejected(database: Database) -> None:
-    with pytest.raises(SettingsError, match=r"Order.LATEST or Order.NEXT, is 'latest'"):
+    with pytest.raises(SettingsError, match=r"Order.LATEST or Order.NEXT, got 'latest'"):
         wallet().on("moved", order="latest")  # type: ignore[arg-type]
     wallet().on("moved", order=Order.LATEST)(rename)
