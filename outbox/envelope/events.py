@@ -12,6 +12,7 @@ from typing import Any, Generic, get_args
 import msgspec
 
 from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_json
+from outbox.envelope.size import MAX_BYTES
 from outbox.envelope.validation import (
     JSON,
     LIFO,
@@ -106,6 +107,8 @@ class Event:
             if self.content_type is None:
                 raise InvalidEvent("content_type", "must be given with a bytes payload, e.g. application/octet-stream")
             check_content_type(self.content_type)
+            if (size := memoryview(self.payload).nbytes) > MAX_BYTES:
+                raise InvalidEvent("payload", f"has {size} bytes, more than the limit of {MAX_BYTES}")
             data = bytes(self.payload)
             if is_json(self.content_type):
                 try:

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from outbox.envelope import pydantic_json
+from outbox.envelope.size import UNIT, Budget, check_size
 from outbox.envelope.validation import (
     short_repr,
 )
@@ -29,9 +30,14 @@ def encode_json(payload: Any, name: str = "payload") -> bytes:
     """Encode a value losslessly as compact UTF-8 JSON. `name` is the root of error paths.
 
     Raises:
-        InvalidEvent: A value has no exact JSON form. The error names its path (``payload.items[2]``).
+        InvalidEvent: A value has no exact JSON form; the error names its path (``payload.items[2]``). Or the result
+            would exceed the limits of `outbox.envelope.size`.
     """
-    return _ENCODER.encode(_to_json(payload, name, 0))
+    budget = Budget(payload, name)
+    plain = _to_json(payload, name, 0, budget)
+    if budget.converted is not None and budget.has_objects:
+        check_size(plain, name)
+    return _ENCODER.encode(plain)
 
 
 _ENCODER: Final = msgspec.json.Encoder()
@@ -70,16 +76,20 @@ _MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading 
 _LEAVES = (Decimal, datetime, date, time, uuid.UUID, bytes, bytearray, memoryview)
 
 
-def _to_json(value: Any, path: str, depth: int) -> Any:
+def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     """Convert to JSON types, or raise InvalidEvent with the path of a value that has no exact JSON form."""
     kind = type(value)
     if kind is str:
+        if len(value) > UNIT:
+            budget.left -= len(value) // UNIT
+            if budget.left < 0:
+                budget.measure()
         if value.isascii():
             return value
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise InvalidEvent(path, "has a lone surrogate, which UTF-8 cannot hold") from None
+            raise InvalidEvent(path, "has a lone surrogate, which UTF-8 cannot encode") from None
         return value
     if kind is bool or value is None:
         return value
@@ -89,38 +99,58 @@ def _to_json(value: Any, path: str, depth: int) -> Any:
         return int(value)
     if kind is float:
         if not math.isfinite(value):
-            raise InvalidEvent(path, f"is {value}, which JSON cannot hold")
+            raise InvalidEvent(path, f"is {value}, which JSON cannot represent")
         return value
     if depth > _MAX_DEPTH:
         raise InvalidEvent(path, f"is nested deeper than {_MAX_DEPTH}")
+    if budget.converted is None:
+        return _object_to_json(value, path, depth, budget)
+    key = id(value), depth
+    if key not in budget.converted:
+        budget.converted[key] = value, _object_to_json(value, path, depth, budget)
+    return budget.converted[key][1]
+
+
+def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
+    kind = type(value)
     if kind is not dict and kind is not list and pydantic_json.is_pydantic(kind):
-        return _pydantic_to_json(value, path, depth)
-    if isinstance(value, Mapping):
+        return _pydantic_to_json(value, path, depth, budget)
+    if kind is dict or (kind is not list and isinstance(value, Mapping)):
+        budget.left -= len(value)
+        if budget.left < 0:
+            budget.measure()
         plain: dict[str, Any] = {}
         for key, item in value.items():
             if (
                 type(key) is str
                 and key.isascii()
-                and ((type(item) is int and item.bit_length() < 64) or (type(item) is str and item.isascii()))
+                and len(key) <= UNIT
+                and (
+                    (type(item) is int and item.bit_length() < 64)
+                    or (type(item) is str and item.isascii() and len(item) <= UNIT)
+                )
             ):
                 plain[key] = item  # fast path: building the error path would dominate the cost
                 continue
             if not isinstance(key, str):
                 raise InvalidEvent(path, f"has the key {short_repr(key)}; keys must be strings")
-            name = _to_json(str.__str__(key), f"{path}.<key>", depth)
-            plain[name] = _to_json(item, f"{path}.{key}", depth + 1)
+            name = _to_json(str.__str__(key), f"{path}.<key>", depth, budget)
+            plain[name] = _to_json(item, f"{path}.{key}", depth + 1, budget)
         return plain
-    if isinstance(value, list | tuple):
-        return [_to_json(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(value)]
+    if kind is list or isinstance(value, list | tuple):
+        budget.left -= len(value)
+        if budget.left < 0:
+            budget.measure()
+        return [_to_json(item, f"{path}[{index}]", depth + 1, budget) for index, item in enumerate(value)]
     if isinstance(value, enum.Enum):
-        return _to_json(value.value, path, depth + 1)
+        return _to_json(value.value, path, depth + 1, budget)
     if isinstance(value, str):
-        return _to_json(str.__str__(value), path, depth + 1)
+        return _to_json(str.__str__(value), path, depth + 1, budget)
     if isinstance(value, float):
-        return _to_json(float(value), path, depth + 1)
+        return _to_json(float(value), path, depth + 1, budget)
     if isinstance(value, Decimal):
         if not value.is_finite():
-            raise InvalidEvent(path, f"is {value}, which JSON cannot hold")
+            raise InvalidEvent(path, f"is {value}, which JSON cannot represent")
         return str(value)
     if isinstance(value, datetime):
         if value.tzinfo is None or value.utcoffset() is None:
@@ -133,24 +163,29 @@ def _to_json(value: Any, path: str, depth: int) -> Any:
     if isinstance(value, uuid.UUID):
         return str(value)
     if isinstance(value, BYTES_TYPES):
-        raise InvalidEvent(path, "is bytes, which JSON cannot hold; make the whole payload bytes with a content_type")
+        raise InvalidEvent(
+            path, "is bytes, which JSON cannot represent; make the whole payload bytes with a content_type"
+        )
     if isinstance(value, msgspec.Struct):
+        budget.spend_on_object(value)
         try:
-            value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth))
+            value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth, budget=budget))
             fields = msgspec.to_builtins(value, builtin_types=_LEAVES)
         except InvalidEvent:
             raise
         except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidEvent(path, f"has no JSON form: {error}") from None
-        return _to_json(fields, path, depth + 1)
+            raise InvalidEvent(path, f"cannot be encoded as JSON: {error}") from None
+        return _to_json(fields, path, depth + 1, budget)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
-        return _to_json(fields, path, depth + 1)
+        return _to_json(fields, path, depth + 1, budget)
     if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # imitates a pydantic model
-        return _to_json(value.model_dump(by_alias=True), path, depth + 1)
+        budget.has_objects = True
+        return _to_json(value.model_dump(by_alias=True), path, depth + 1, budget)
     raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
 
 
-def _pydantic_to_json(value: Any, path: str, depth: int) -> Any:
-    plain = partial(_to_json, path=path, depth=depth + 1)
+def _pydantic_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
+    budget.spend_on_object(value)
+    plain = partial(_to_json, path=path, depth=depth + 1, budget=budget)
     return plain(pydantic_json.dump(value, path, fallback=plain))

@@ -115,6 +115,16 @@ def table_rows(value: Any) -> Iterator[Any]:
             pending.extend(_members(item).values())
 
 
+def value_getter(kind: Any) -> Callable[[Any], list[Any]]:
+    """Return a function that lists an instance's values, except for excluded fields and unloaded SQLModel columns."""
+    is_dataclass = dataclasses.is_dataclass(kind)
+    fields = kind.__pydantic_fields__ if is_dataclass else kind.model_fields
+    names = [name for name, field in fields.items() if not field.exclude]
+    if is_dataclass:
+        return lambda value: [getattr(value, name, None) for name in names]
+    return lambda value: [*map(value.__dict__.get, names), getattr(value, "__pydantic_extra__", None)]
+
+
 def schema_nodes(schema: Any) -> Iterator[dict[str, Any]]:
     """Yield every node of a pydantic core schema."""
     if isinstance(schema, dict):
@@ -175,7 +185,7 @@ def _check(original: Any, dumped: Any, path: str, root: Any) -> None:
     """Raise InvalidEvent if `dumped` loses a value of `original`. `dumped` is None where there is no counterpart."""
     if isinstance(original, (float, Decimal)):
         if not (original.is_finite() if isinstance(original, Decimal) else math.isfinite(original)):
-            raise InvalidEvent(path, f"is {original}, which JSON cannot hold")
+            raise InvalidEvent(path, f"is {original}, which JSON cannot represent")
     elif isinstance(original, (datetime, time)):
         if original.tzinfo is None and not _TIME_WITH_OFFSET.search(str(dumped)):
             raise InvalidEvent(path, f"is a naive {type(original).__name__}; give it a time zone")

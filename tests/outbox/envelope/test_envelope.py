@@ -82,7 +82,7 @@ REFUSALS = [
     ("payload.a", {"payload": {"a": b"x"}}, "bytes"),
     ("payload.a", {"payload": {"a": {1: 2}}}, "keys must be strings"),
     ("payload.a", {"payload": {"a": time(1, 2)}}, "naive time"),
-    ("payload.a", {"payload": {"a": Decimal("NaN")}}, "JSON cannot hold"),
+    ("payload.a", {"payload": {"a": Decimal("NaN")}}, "JSON cannot represent"),
     ("payload.a", {"payload": {"a": 10**5000}}, "digits"),
 ]
 
@@ -145,7 +145,7 @@ def test_o_66_a_lone_surrogate_is_refused_with_its_path(payload: Any, field: str
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 def test_o_67_numbers_that_json_cannot_hold_are_refused_with_their_path(number: float) -> None:
-    with pytest.raises(InvalidEvent, match="JSON cannot hold") as refused:
+    with pytest.raises(InvalidEvent, match="JSON cannot represent") as refused:
         event(payload={"a": [1, [number]]})
     assert refused.value.field == "payload.a[1][0]"
 
