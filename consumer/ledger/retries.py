@@ -29,7 +29,7 @@ from consumer.ledger.versions import Entity
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
 
-#: Approximate limit on the stored size of the events in one lease. At least one event is leased.
+#: Approximate limit on the uncompressed size of the events in one lease. At least one event is leased.
 LEASED_BYTES = 16 << 20
 _NO_LEASE = uuid.UUID(int=0)
 
@@ -105,17 +105,25 @@ class Retries(ConsumerQueries):
             The events, and the seconds until the next one is due (None if there is none).
         """
         statement = """
-            WITH due AS MATERIALIZED (
-                SELECT id, next_attempt_at, pg_column_size(fields) AS size FROM {message_failures}
-                WHERE consumer = %s AND next_attempt_at <= now() AND (starts > 0) = %s
-                ORDER BY next_attempt_at, id LIMIT %s FOR UPDATE SKIP LOCKED
-            ), sized AS (
-                SELECT id, next_attempt_at, sum(size) OVER (ORDER BY next_attempt_at, id) - size AS bytes_before
-                FROM due
+            WITH RECURSIVE due AS MATERIALIZED (
+                SELECT ARRAY(
+                    SELECT id FROM {message_failures}
+                    WHERE consumer = %s AND next_attempt_at <= now() AND (starts > 0) = %s
+                    ORDER BY next_attempt_at, id LIMIT %s FOR UPDATE SKIP LOCKED) AS ids
+            ), sized (n, id, next_attempt_at, bytes) AS (
+                -- Recursive, so that only the leased rows are decompressed to learn their size.
+                SELECT 0, NULL::bigint, NULL::timestamptz, 0::bigint
+                UNION ALL
+                SELECT n + 1, f.id, f.next_attempt_at,
+                       bytes + (SELECT coalesce(sum(octet_length(part)), 0) FROM unnest(f.fields) AS part)
+                FROM sized, LATERAL (
+                    SELECT id, next_attempt_at, fields FROM {message_failures}
+                    WHERE id = (SELECT ids FROM due)[n + 1] LIMIT 1) AS f
+                WHERE bytes < %s
             ), leased AS (
                 UPDATE {message_failures} f
                 SET lease = %s, starts = starts + 1, next_attempt_at = clock_timestamp() + make_interval(secs => %s)
-                FROM sized WHERE f.id = sized.id AND bytes_before < %s
+                FROM sized WHERE f.id = sized.id AND f.id = ANY ((SELECT ids FROM due)::bigint[])
                 RETURNING f.*, sized.next_attempt_at AS was_due_at
             )
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
@@ -124,7 +132,7 @@ class Retries(ConsumerQueries):
         """
         token = uuid.uuid4()
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
-            parameters = (self.consumer, suspect, number, token, seconds, LEASED_BYTES)
+            parameters = (self.consumer, suspect, number, LEASED_BYTES, token, seconds)
             if rows := self._run(connection, statement, parameters, binary=True).fetchall():
                 return [_leased(row, token) for row in rows], 0.0
         next_due = """

@@ -6,12 +6,13 @@ A group is a set of deliveries that are acknowledged together. Each handler call
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
-from itertools import chain
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final
 
 from consumer.processing.outcomes import Item
 from outbox.transport import Delivery
+from outbox.transport.types import READ_BYTES, bytes_of
 
 #: Target time per group for single-event handlers, estimated from the previous group.
 _BATCH_SECONDS = 0.5
@@ -24,10 +25,10 @@ _LATEST_WEIGHT = 0.25
 #: Divisor of the group size after a crash, so that another crash affects fewer deliveries. The size then grows by an
 #: eighth per group.
 _CRASH_DIVISOR = 4
-#: Payload sizes are unknown before a read, so the count starts small, grows at most fourfold per read, and is limited
-#: to about READ_BYTES across all streams.
+#: Handler times are unknown at first, so the count starts small and grows at most fourfold per read.
 _FIRST_COUNT: Final = 16
-READ_BYTES: Final = 16 << 20
+#: Encoded size of a group. Its events are decoded together, and JSON can take 30 times its size as Python objects.
+GROUP_BYTES: Final = 4 << 20
 
 
 class BatchSizer:
@@ -56,8 +57,15 @@ class BatchSizer:
 
     @property
     def batch(self) -> int:
-        """The number of deliveries in the next group."""
+        """The maximum number of deliveries in the next group."""
         return min(self._limit, self.timed_size)
+
+    def group_size(self, fetched: Sequence[Delivery]) -> int:
+        """Return how many of the fetched deliveries form the next group: `batch`, or fewer if they are large."""
+        group = fetched[: self.batch]
+        if bytes_of(group) <= GROUP_BYTES:
+            return len(group)
+        return max(1, sum(total <= GROUP_BYTES for total in accumulate(bytes_of([delivery]) for delivery in group)))
 
     def record_read(self, found: Sequence[Delivery]) -> None:
         """Update the size of the next read."""
@@ -102,8 +110,3 @@ class BatchSizer:
                 latest if not self._job_seconds else (1 - _LATEST_WEIGHT) * self._job_seconds + _LATEST_WEIGHT * latest
             )
             self.count = max(1, min(self.count, int(_PREFETCH_SECONDS / self._job_seconds)))
-
-
-def bytes_of(deliveries: Iterable[Delivery]) -> int:
-    """Return the total size of the field values in bytes."""
-    return sum(map(len, chain.from_iterable([delivery.fields.values() for delivery in deliveries])))

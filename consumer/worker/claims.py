@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from consumer.worker.background import BackgroundTask
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
+from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = logging.getLogger("consumer.claims")
 
@@ -114,7 +115,7 @@ class PendingScanner:
     _cursors: dict[str, str | None] = field(default_factory=dict)
 
     def claim(self, streams: Sequence[str], count: int) -> tuple[list[Delivery], int, bool]:
-        """Reclaim up to `count` deliveries per stream.
+        """Reclaim up to `count` deliveries per stream, skipping the remaining streams after READ_BYTES.
 
         Returns:
             The deliveries, the number of entries deleted while pending, and whether more may be due.
@@ -123,9 +124,11 @@ class PendingScanner:
             TransportError: Redis failed.
         """
         found: list[Delivery] = []
-        missing = 0
+        missing = size = 0
         more = False
         for stream in streams:
+            if size >= READ_BYTES:
+                return found, missing, True
             try:
                 claim = self.transport.claim(
                     self.group, self.process_name, stream, self.idle_seconds, count, self._cursors.get(stream)
@@ -135,6 +138,7 @@ class PendingScanner:
             self._cursors[stream] = claim.cursor
             more = more or claim.cursor is not None
             found += claim.deliveries
+            size += bytes_of(claim.deliveries)
             missing += len(claim.missing)
             if claim.missing:
                 _log.error(

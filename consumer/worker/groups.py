@@ -44,7 +44,7 @@ class GroupRunner:
     def run(self) -> Counter[Outcome]:
         """Process and acknowledge one group of the fetched deliveries."""
         started = time.monotonic()
-        size = self._sizer.batch
+        size = self._sizer.group_size(self._held.fetched)
         batch, rest = self._held.fetched[:size], self._held.fetched[size:]
         self._held.running = batch
         self._sizer.begin()

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import logging
 
-from consumer.worker.batch_size import READ_BYTES, BatchSizer, bytes_of
+from consumer.worker.batch_size import GROUP_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, decode_ahead
+from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = logging.getLogger("consumer.worker")
 
 
 #: Prefetch only while processing a group larger than this.
 _PREFETCH_ABOVE = 100
-#: Maximum entries per stream in one reply, regardless of recent sizes: each may be a megabyte.
-_PAGE = 256
+#: Maximum streams per read of a backlog. Each returns at least one entry, which may be a megabyte.
+_STREAMS_PER_READ = 32
+#: Entries decoded at a time, so that a prefetch does not keep the GIL from the worker for long.
+_DECODE_PAGE = 256
 
 
 class DeliveryReader:
-    """Reads in pages, and prefetches while there is a backlog."""
+    """Reads within a size limit, and prefetches while there is a backlog."""
 
     def __init__(
         self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, held: HeldDeliveries
@@ -33,6 +36,7 @@ class DeliveryReader:
         self._sizer = sizer
         self._held = held
         self._has_backlog = False  # the last read returned the full count
+        self._next_stream = 0  # where a read that stopped at READ_BYTES resumes
 
     def read(self, wait: float) -> list[Delivery]:
         """Return prefetched or new deliveries, blocking for at most `wait` seconds."""
@@ -62,7 +66,7 @@ class DeliveryReader:
             and not self._consumer.has_queues
         ):
             streams, count = list(self._subscription.readable), self._sizer.count
-            self._held.prefetcher.begin(lambda: self._read_pages(streams, count, 0))
+            self._held.prefetcher.begin(lambda: self._read_all(streams, count, 0))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
         """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
@@ -72,22 +76,34 @@ class DeliveryReader:
                 streams.append(streams.pop(0))
                 if found := read(name, self._name, streams[-1:], self._sizer.count, 0):
                     return found
-        return self._read_pages(streams, self._sizer.count, wait)
+        return self._read_all(streams, self._sizer.count, wait)
 
-    def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
-        """Read up to `count` deliveries per stream in pages, stopping after READ_BYTES."""
+    def _read_all(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
+        """Read up to `count` deliveries per stream, and decode them if they fit in one group."""
+        found = self._read_in_turns(streams, count) if len(streams) > _STREAMS_PER_READ else []
+        if not found and (wait or len(streams) <= _STREAMS_PER_READ):
+            found = self._transport.read(self._consumer.name, self._name, streams, count, wait)
+        if bytes_of(found) <= GROUP_BYTES:
+            for start in range(0, len(found), _DECODE_PAGE):  # in a prefetch, while the worker waits for PostgreSQL
+                decode_ahead(found[start : start + _DECODE_PAGE])
+        return found
+
+    def _read_in_turns(self, streams: list[str], count: int) -> list[Delivery]:
+        """Read a few streams at a time without blocking, stopping after READ_BYTES."""
         found, size = list[Delivery](), 0
-        while count > 0:
+        first = self._next_stream % len(streams)
+        rotated = streams[first:] + streams[:first]
+        for start in range(0, len(rotated), _STREAMS_PER_READ):
+            some = rotated[start : start + _STREAMS_PER_READ]
             try:
-                page = self._transport.read(self._consumer.name, self._name, streams, min(count, _PAGE), wait)
+                page = self._transport.read(self._consumer.name, self._name, some, count, 0)
             except (TransportError, GroupLost, StreamUnusable):
                 if not found:
                     raise
-                break  # keep the claimed deliveries; the next read handles the error
-            decode_ahead(page)  # while it is in the CPU cache and another thread waits for PostgreSQL
+                break  # keep the claimed deliveries; the next read starts here and handles the error
+            self._next_stream += len(some)
             found += page
             size += bytes_of(page)
-            if len(page) < min(count, _PAGE) or size > READ_BYTES:
+            if size >= READ_BYTES:
                 break
-            count, wait = count - _PAGE, 0
         return found

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import groupby
-from typing import Any, Literal
+from itertools import chain, groupby
+from typing import Any, Final, Literal
 
 from outbox.envelope import Envelope, Run, decode, decode_uniform
 from outbox.errors import UndecodableEntry
 from outbox.transport.naming import topic_of
+
+#: Bytes of field values after which a read or claim stops. It may exceed this by 16 entries, or by one per stream.
+READ_BYTES: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +131,11 @@ class Delivery:
         if self._event is None:
             self._event = decode(topic_of(self.stream), self.fields, self.count)
         return self._event
+
+
+def bytes_of(deliveries: Iterable[Delivery]) -> int:
+    """Return the total size of the field values in bytes."""
+    return sum(map(len, chain.from_iterable([delivery.fields.values() for delivery in deliveries])))
 
 
 def decode_ahead(deliveries: Sequence[Delivery]) -> None:

@@ -13,6 +13,7 @@
 -- ARGV[6]  process
 -- ARGV[7]  token for the new claims
 -- ARGV[8]  'overdue': minimum milliseconds since the last renewal
+--          'ready': bytes of field values after which to stop
 -- ARGV[9]  'overdue': start time of the scan ('' for now); jobs claimed since are skipped
 --
 -- Returns {jobs, lost, detail}. A job is {id, token, count, flat field list}. `lost` lists IDs that had no data and
@@ -31,11 +32,15 @@ end
 local now, deadline = format_int(time), format_ms(time + claim_ms)
 local jobs, lost, running, deadlines = {}, {}, {}, {}
 
+local room = mode == 'ready' and tonumber(ARGV[8]) or 16 * 2 ^ 20  -- READ_BYTES in types.py
+
 local function claim_job(id, count)
   call('HSET', job .. id, ':status', 'running', ':since', now, ':count', count, ':token', token, ':by', process)
   running[#running + 1], running[#running + 2] = id, process
   deadlines[#deadlines + 1], deadlines[#deadlines + 2] = deadline, id
-  jobs[#jobs + 1] = {id, token, count, call('HGETALL', job .. id)}
+  local fields = call('HGETALL', job .. id)
+  for at = 2, #fields, 2 do room = room - #fields[at] end
+  jobs[#jobs + 1] = {id, token, count, fields}
 end
 
 local relayed = call('HEXISTS', metadata, 'batch') == 1
@@ -95,16 +100,26 @@ local function next_ids()
     ids[#ids + 1] = popped[priority][at[priority]]
   end
   if #ids > 0 then call('HINCRBY', metadata, 'turn', #ids) end
-  return ids
+  return ids, from
+end
+
+local function put_back(ids, from, first)  -- undo next_ids for the IDs from position `first`
+  for at = #ids, first, -1 do call('LPUSH', list_of(from[at]), ids[at]) end
+  call('HINCRBY', metadata, 'turn', first - 1 - #ids)
 end
 
 local detail = ''
 if mode == 'ready' then
   promote()
   local scanned, wanted = 0, max_count
-  while #jobs < wanted and ready() > 0 and scanned < wanted + 1000 do
+  while #jobs < wanted and room > 0 and ready() > 0 and scanned < wanted + 1000 do
     max_count = wanted - #jobs
-    for _, id in ipairs(next_ids()) do
+    local ids, from = next_ids()
+    for at, id in ipairs(ids) do
+      if room <= 0 then
+        put_back(ids, from, at)
+        break
+      end
       scanned = scanned + 1
       local found = job_fields(id, ':status', ':count')
       if found[1] == 'ready' then claim_job(id, (tonumber(found[2]) or 0) + 1)
@@ -140,6 +155,7 @@ else
   local ids = call('ZRANGEBYSCORE', claims, '-inf', '(' .. limit, 'LIMIT', 0, max_count)
   local requeued = {}
   for _, id in ipairs(ids) do
+    if room <= 0 then break end
     local found = job_fields(id, ':status', ':count', 'priority')
     local count = tonumber(found[2]) or 0
     if found[1] ~= 'running' then
@@ -157,7 +173,7 @@ else
   end
   for at = #requeued, 1, -1 do call('LPUSH', requeued[at][1], requeued[at][2]) end
   if #requeued > 0 then wake(n) end
-  detail = mode == 'reclaim' and #requeued or #ids == max_count and format_ms(scan_start) or ''
+  detail = mode == 'reclaim' and #requeued or (#ids == max_count or room <= 0) and format_ms(scan_start) or ''
 end
 in_chunks('HSET', processing, running)
 in_chunks('ZADD', claims, deadlines)

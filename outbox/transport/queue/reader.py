@@ -12,7 +12,7 @@ from outbox.transport.queue.listeners import ListenerPool
 from outbox.transport.queue.scripts import CLAIM, log_lost
 from outbox.transport.redis.scripts import ScriptRunner
 from outbox.transport.redis.servers import Servers
-from outbox.transport.types import Delivery
+from outbox.transport.types import READ_BYTES, Delivery
 
 #: Maximum wait for a notification, which may be lost.
 _POLL_SECONDS = 1.0
@@ -66,7 +66,8 @@ class QueueReader:
             if error is not None:
                 raise error
         token = secrets.token_hex(8)
-        arguments = ("ready", self._claim_ms, count, self._history_size, group, consumer, token)
+        room = READ_BYTES // max(1, len(streams))
+        arguments = ("ready", self._claim_ms, count, self._history_size, group, consumer, token, room)
         replies = self._run_script(CLAIM, [(stream, arguments) for stream in streams])
         deliveries: list[Delivery] = []
         failed: dict[str, TransportError] = {}

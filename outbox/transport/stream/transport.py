@@ -26,7 +26,7 @@ from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import query_optional, raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
-from outbox.transport.stream import lookup
+from outbox.transport.stream import lookup, reading
 from outbox.transport.stream.diagnostics import denied_probes, server_facts
 from outbox.transport.stream.probes import (
     CLUSTER_PROBES,
@@ -113,13 +113,16 @@ class StreamTransport(RelayedTransport):
     ) -> list[Delivery]:
         """In a cluster, entries that arrive late are buffered for the next call, or released by `close`."""
         block = (b"BLOCK", max(1, round(block_seconds * 1000))) if block_seconds > 0 else ()
-
-        def command(keys: Sequence[str]) -> Command:
-            new_entries = [">"] * len(keys)
-            return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, *block, b"STREAMS", *keys, *new_entries)
-
         keys = [self._key(stream) for stream in streams]
-        return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
+
+        def first_page(size: int) -> list[Delivery]:
+            def command(keys: Sequence[str]) -> Command:
+                new = [">"] * len(keys)
+                return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", size, *block, b"STREAMS", *keys, *new)
+
+            return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
+
+        return reading.read(first_page, self._script, (group, consumer), len(streams), count)
 
     def _read_deliveries(self, replies: Iterable[Any]) -> list[Delivery]:
         found = []
@@ -151,18 +154,25 @@ class StreamTransport(RelayedTransport):
             return Claim([], [], None)
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
         # XCLAIM rechecks the idle time, so only the first of two competing consumers gets an entry.
-        entries = self._command(stream, b"XCLAIM", key, group, consumer, idle_ms, *counts)
-        deliveries = parse_deliveries(stream, (entry for entry in entries if entry and entry[1] is not None))
+        receipts = list(counts)
+        deliveries, tried = reading.claim(
+            lambda some: self._command(stream, b"XCLAIM", key, group, consumer, idle_ms, *some), stream, receipts
+        )
         deliveries = [Delivery(d.stream, d.receipt, d.fields, counts[d.receipt] + 1) for d in deliveries]
-        absent = counts.keys() - {delivery.receipt for delivery in deliveries}
+        absent = set(receipts[:tried]) - {delivery.receipt for delivery in deliveries}
         missing = self._deleted(stream, sorted(absent)) if absent else []
-        last = next(reversed(counts))
-        return Claim(deliveries, missing, last if len(pending) == count else None)
+        return Claim(
+            deliveries, missing, receipts[tried - 1] if len(pending) == count or tried < len(pending) else None
+        )
 
     def _deleted(self, stream: str, receipts: Sequence[str]) -> list[str]:
         """Return the receipts of deleted entries. The rest were just claimed by another worker."""
-        replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in receipts])
-        return [receipt for receipt, reply in zip(receipts, replies, strict=True) if reply == []]
+        deleted = []
+        for start in range(0, len(receipts), reading.STEP):  # the replies contain the payloads
+            some = receipts[start : start + reading.STEP]
+            replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in some])
+            deleted += [receipt for receipt, reply in zip(some, replies, strict=True) if reply == []]
+        return deleted
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
         self._update_pending(group, consumer, [(d, d.count - 1) for d in deliveries], _LONG_IDLE_MS)
@@ -174,19 +184,11 @@ class StreamTransport(RelayedTransport):
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         pending = self._command(stream, b"XPENDING", self._key(stream), group, "-", "+", count, consumer)
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
-        if not counts:
-            return []
-        # A consumer's entries are usually close together. Fetch one range, then the rest individually.
-        first, last, limit = next(iter(counts)), next(reversed(counts)), 3 * len(counts)
-        in_range = self._command(stream, b"XRANGE", self._key(stream), first, last, b"COUNT", limit)
-        entries = {entry[0].decode(): entry for entry in in_range if entry[0].decode() in counts}
-        remaining = [receipt for receipt in counts if receipt not in entries] if len(in_range) == limit else []
-        replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in remaining])
+        # A range would also return the entries of other consumers, whose size has no bound.
+        replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in counts])
         raise_unless_recoverable(replies)
-        for reply in replies:
-            if not isinstance(reply, TransportError):
-                entries |= {entry[0].decode(): entry for entry in reply}
-        found = parse_deliveries(stream, (entries[receipt] for receipt in counts if receipt in entries))
+        entries = (entry for reply in replies if not isinstance(reply, TransportError) for entry in reply)
+        found = parse_deliveries(stream, entries)
         return [replace(d, count=counts[d.receipt]) for d in found]
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:

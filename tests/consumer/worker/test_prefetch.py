@@ -248,29 +248,3 @@ def test_fixed_call_overhead_does_not_shrink_batches(
     transport = filled(MemoryTransport())
     drain(start(consumer, transport), transport, deliveries=EVENTS)
     assert calls == [16, 64, 256, EVENTS - FIRST]
-
-
-def test_page_size_is_bounded_regardless_of_recent_payload_sizes(
-    database: Database, start: Callable[..., Worker]
-) -> None:
-    """Small payloads raise the read size, but the next payloads may be a megabyte each."""
-    reads = []
-
-    class RecordingTransport(MemoryTransport):
-        def read(self, group: str, consumer: str, streams: Sequence[str], count: int, *rest: Any) -> list[Delivery]:
-            found = super().read(group, consumer, streams, count, *rest)
-            reads.append((count, sum(len(delivery.fields[b"data"]) for delivery in found)))
-            return found
-
-    transport = RecordingTransport()
-    worker = start(batch_consumer(), transport)
-    for _ in range(3):
-        filled(transport, worker._sizer.count)
-        worker.run_once()
-    worker._sizer.count = worker._sizer.timed_size = 1000
-    for _ in range(300):
-        transport.add(TOPIC, entry(payload={"text": "x" * 100_000}))
-    reads.clear()
-    assert worker.run_once() == {APPLIED: 256}
-    assert [count for count, size in reads if size] == [256]
-    assert worker._sizer.count < 256

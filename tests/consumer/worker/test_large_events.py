@@ -1,0 +1,100 @@
+"""Every source of deliveries stops at a size, however small the earlier events were."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import psycopg
+import pytest
+import redis
+
+from consumer import Consumer
+from consumer.ledger import Ledger
+from consumer.ledger.retries import LEASED_BYTES, ScheduledRetry
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from consumer.worker.batch_size import GROUP_BYTES
+from consumer.worker.claims import PendingScanner
+from outbox import Job
+from outbox.envelope import uuid7
+from outbox.transport import Delivery, Router, streams_of
+from outbox.transport.types import READ_BYTES, bytes_of
+
+LARGE = b'"%b"' % (b"x" * 1_000_000)
+LIMIT = READ_BYTES + 17 * len(LARGE)
+
+
+def fields(data: bytes) -> Any:
+    return {b"id": str(uuid7()).encode(), b"type": b"e", b"data": data}
+
+
+@pytest.fixture
+def client(redis_url: str, prefix: str) -> Iterator[redis.Redis]:
+    with redis.Redis.from_url(redis_url) as client:
+        yield client
+        client.delete(prefix, *client.scan_iter(f"{prefix}*", count=1000))
+
+
+@pytest.mark.parametrize(("kind", "number"), [("stream", 1), ("stream", 4), ("queue", 1), ("queue", 4)])
+def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind: str, number: int) -> None:
+    streams = [f"queue/q{n}" if kind == "queue" else f"t{n}" for n in range(number)]
+    with closing(Router.from_url(redis_url, prefix=prefix, timeout_seconds=60)) as router:
+        router.open("group", streams)
+        sent: dict[str, list[bytes]] = {stream: [] for stream in streams}
+        for n, data in enumerate([b"1"] * 80 + [LARGE] * 48 + [b"1"] * 8):
+            stream, entry = streams[n % number], fields(data)
+            if kind == "queue":
+                job = Job(queue=stream.removeprefix("queue/"), type="e", payload=data, content_type="text/plain")
+                entry[b"id"] = str(job.id).encode()
+                router.lists.enqueue([job])
+            else:
+                client.xadd(f"{prefix}{{{stream}}}", entry)
+            sent[stream].append(entry[b"id"])
+        received: dict[str, list[bytes]] = {stream: [] for stream in streams}
+        while found := router.read("group", "dead", streams, 2000, 0):
+            assert bytes_of(found) <= LIMIT
+            for delivery in found:
+                received[delivery.stream].append(delivery.fields[b"id"])
+        assert received == sent
+        scanner, claimed, more = PendingScanner(router, "group", "live", 0), set[bytes](), True
+        while more:
+            found, missing, more = scanner.claim(streams, 2000)
+            assert (bytes_of(found) <= LIMIT, missing) == (True, 0)
+            claimed |= {delivery.fields[b"id"] for delivery in found}
+        assert len(claimed) == 136
+
+
+def test_many_lanes_and_group_size(client: redis.Redis, database_url: str, redis_url: str, prefix: str) -> None:
+    consumer, batches = Consumer("group", topics=["t"]), []
+    consumer.on_batch("e")(lambda events, session: batches.append(sum(len(event.data) for event in events)))
+    lanes = streams_of("t", 64)
+    for lane in lanes:
+        client.xadd(f"{prefix}{{{lane}}}", fields(LARGE))
+    given: Any = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix, "lanes": {"t": 64}}
+    with closing(Worker(consumer, ConsumerSettings(**given, block_seconds=0.01))) as worker:
+        worker.run_once()
+        assert sum(client.xpending(f"{prefix}{{{lane}}}", "group")["pending"] for lane in lanes) <= 32
+        while worker.run_once():
+            pass
+    assert (sum(batches), max(batches) <= GROUP_BYTES) == (64 * len(LARGE), True)
+
+
+def test_crash_recovery_reads_only_the_dead_workers_entries(client: redis.Redis, redis_url: str, prefix: str) -> None:
+    with closing(Router.from_url(redis_url, prefix=prefix)) as router:
+        router.open("group", ["t"])
+        for owner, data in (("dead", b"1"), ("live", LARGE), ("dead", b"2")):
+            client.xadd(f"{prefix}{{t}}", fields(data))
+            router.read("group", owner, ["t"], 1, 0)
+        assert [delivery.fields[b"data"] for delivery in router.left("group", "dead", "t", 10)] == [b"1", b"2"]
+
+
+def test_retries_are_leased_by_uncompressed_size(database_url: str) -> None:
+    retries = Ledger("group").retries
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        deliveries = [Delivery("t", f"{n}-0", fields(LARGE)) for n in range(20)]
+        retries.schedule(connection, [ScheduledRetry(each, each.event(), "failed", 0) for each in deliveries])
+        first, second = (retries.lease(connection, 60, 2000)[0] for _ in range(2))
+    assert LEASED_BYTES <= bytes_of(first) < LEASED_BYTES + len(LARGE)
+    assert [row.receipt for row in first + second] == [each.receipt for each in deliveries]
