@@ -20,6 +20,8 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import tuple_row
 
+from outbox.postgres.isolation import ReadCommittedCursor
+
 Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
@@ -79,7 +81,7 @@ def execute(
     Args:
         binary: Required for dates, whose text form psycopg parses only in the ISO DateStyle.
     """
-    return psycopg.Cursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
+    return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
 
 
 def milliseconds(seconds: float) -> str:

@@ -31,6 +31,7 @@ from consumer.processing.pipeline import Pipeline, Statement
 from consumer.processing.planning import Unit
 from outbox.errors import DatabaseUnavailable, SettingsError
 
+_BEGIN_READ_COMMITTED = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")
 _COMMIT = Statement(b"COMMIT")
 _ASYNCHRONOUS = Statement(b"SET LOCAL synchronous_commit = off")
 #: Keys in Connection.info, which lasts as long as the driver connection.
@@ -89,6 +90,11 @@ class Transactions:
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
             reply = error or results[-1]
+        elif not any(item.is_runnable for item in unit):  # only handlers need the application's isolation level
+            _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
+            if error:
+                raise error
+            return None
         else:
             return None  # psycopg sends BEGIN before the first statement
         if isinstance(reply, psycopg.Error):
@@ -156,7 +162,7 @@ class Transactions:
         self.rollback()
         self.is_reused = _USED in self._connect().info
         check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
-        results, error = self._pipeline.execute([Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED"), check, _COMMIT])
+        results, error = self._pipeline.execute([_BEGIN_READ_COMMITTED, check, _COMMIT])
         if error:
             raise error
         rows = results[1]

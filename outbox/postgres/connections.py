@@ -14,6 +14,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from outbox.errors import SettingsError
+from outbox.postgres.isolation import ReadCommittedCursor
 from outbox.postgres.poolers import (
     is_pooled,
 )
@@ -37,7 +38,7 @@ _KEEPALIVE_OPTIONS: dict[str, Any] = {
 def connect(
     url: str, application: str, prepare_threshold: int | Literal["direct"] | None = None, **options: Any
 ) -> psycopg.Connection[Any]:
-    """Open a psycopg connection that also works through a transaction pooler.
+    """Open a psycopg connection that runs at READ COMMITTED and also works through a transaction pooler.
 
     Args:
         url: See `outbox.settings.database_address`.
@@ -45,6 +46,15 @@ def connect(
         prepare_threshold: Executions before a statement is prepared, or None for never. ``direct`` uses psycopg's
             default of 5, but never prepares through a pooler.
     """
+    connection = _connect(url, application, prepare_threshold, **options)
+    connection.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+    connection.cursor_factory = ReadCommittedCursor
+    return connection
+
+
+def _connect(
+    url: str, application: str, prepare_threshold: int | Literal["direct"] | None = None, **options: Any
+) -> psycopg.Connection[Any]:
     address = database_address(url)
     given = conninfo_to_dict(address)
     # Divide the timeout among the hosts, to reach a new primary before the caller appears stalled.
@@ -105,12 +115,15 @@ def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Ite
 def engine(
     url: str, application: str, connection: Mapping[str, Any] = MappingProxyType({}), **options: Any
 ) -> sqlalchemy.Engine:
-    """Create an engine that calls `connect` with the options in `connection`. Errors and logs omit parameters."""
+    """Create an engine with the `connect` options in `connection`. Errors and logs omit parameters.
+
+    Handlers run on it, so it keeps the server's default isolation level.
+    """
     import sqlalchemy
 
     return sqlalchemy.create_engine(
         "postgresql+psycopg://",
-        creator=lambda: connect(url, application, **connection),
+        creator=lambda: _connect(url, application, **connection),
         hide_parameters=True,
         **options,
     )

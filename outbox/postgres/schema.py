@@ -5,8 +5,9 @@ from __future__ import annotations
 import io
 import logging
 import re
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -16,7 +17,7 @@ import tenacity
 from psycopg import sql
 
 from outbox.errors import SchemaError
-from outbox.postgres import connections, poolers
+from outbox.postgres import connections, isolation, poolers
 from outbox.settings import check_schema
 
 if TYPE_CHECKING:
@@ -27,6 +28,9 @@ _log = logging.getLogger("outbox.schema")
 Branch = Literal["outbox", "consumer"]
 #: Columns of the outbox that a producer fills, in the order the writer sends them.
 COLUMNS: Final = ("event_id", "topic", "type", "key", "version", "data", "content_type", "time", "source", "headers")
+
+#: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
+_alembic_lock = threading.RLock()
 
 
 def migrations_path() -> Path:
@@ -50,7 +54,7 @@ def _config(branch: Branch, schema: str) -> Config:
 def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: float = 60.0) -> str:
     """Migrate the outbox or consumer tables and return their revision.
 
-    Concurrent calls are safe. Tables at a newer, compatible revision are left unchanged.
+    Any migrations may run concurrently. Tables at a newer, compatible revision are left unchanged.
 
     Args:
         wait_seconds: How long to retry while other transactions lock the tables. Each attempt waits only 0.3 s, because
@@ -79,6 +83,8 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
         with poolers.refusing_statement_pooling(), database.begin() as connection:
             driver: Any = connection.connection.driver_connection
             connections.check_server(driver.info.server_version)
+            connection.exec_driver_sql(isolation.READ_COMMITTED)
+            connection.exec_driver_sql(migration_lock(branch, schema))
             config.attributes["connection"] = connection
             _upgrade(config, f"{branch}@head")
 
@@ -100,8 +106,48 @@ def _is_lock_timeout(error: BaseException) -> bool:
 
 
 def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
-    """Return a psql script equivalent to `upgrade` on an empty database."""
-    return re.sub(r"[ \t]+\n", "\n", "".join(_statements(branch, schema, None, script=True)))
+    """Return a psql script equivalent to one attempt of `upgrade`. It skips the revisions that are already applied."""
+    create_version_table, *statements = _statements(branch, schema, None)
+    table = f'"{schema}".{branch}_schema_version'
+    revisions: dict[str, list[str]] = {}
+    for statement in statements:
+        if heading := re.fullmatch(r"-- Running upgrade .*-> (\w+)\s*", statement):
+            body = revisions[heading[1]] = []
+        else:  # PL/pgSQL rejects a result that has no destination
+            body.append(re.sub(r" RETURNING [^\n]+\.version_num;", ";", statement))
+    steps = [
+        f"{migration_lock(branch, schema)};",
+        "SET LOCAL lock_timeout = '300ms';",
+        _only_if(f"NOT {exists_sql(schema)}", f'CREATE SCHEMA "{schema}";'),
+        _only_if(f"NOT {exists_sql(schema, f'{branch}_schema_version')}", create_version_table),
+        *(
+            _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", "".join(body))
+            for revision, body in revisions.items()
+        ),
+    ]
+    return re.sub(r"[ \t]+\n", "\n", "\n\n".join(["BEGIN;", f"{isolation.READ_COMMITTED};", *steps, "COMMIT;\n"]))
+
+
+def _only_if(condition: str, statements: str) -> str:
+    return do_block(f"IF {condition} THEN\n\n{statements.strip()}\n\nEND IF;")
+
+
+def do_block(body: str) -> str:
+    """Wrap `body` in a DO block whose quote tag does not occur in it. Schema names may contain dollar signs."""
+    tag = "do"
+    while f"${tag}$" in body:
+        tag += "_"
+    return f"DO ${tag}$ BEGIN {body} END ${tag}$;"
+
+
+def exists_sql(schema: str, table: str | None = None) -> str:
+    """Return a condition: the schema or table exists, even if it was created after the transaction's snapshot.
+
+    The subquery locks a catalog, which makes the session discard cached misses. An advisory lock does not.
+    """
+    name = f'"{check_schema(schema)}"'
+    lookup = f"to_regclass('{name}.{table}')" if table else f"to_regnamespace('{name}')"
+    return f"(SELECT pg_catalog.{lookup} IS NOT NULL FROM pg_catalog.pg_database LIMIT 1)"  # noqa: S608 - checked
 
 
 def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | None = None) -> list[str]:
@@ -110,14 +156,18 @@ def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | N
     Args:
         since: The current revision, or None if the tables do not exist.
     """
-    written = _statements(branch, schema, since, script=False)
+    written = _statements(branch, schema, since)
     return [text for text in written if any(line and not line.startswith("--") for line in text.splitlines())]
 
 
 def migration_lock(branch: Branch, schema: str) -> str:
-    """Return a statement that blocks other migrations of the same tables until the transaction ends."""
-    name = f"outbox-consumer migrate {branch} {check_schema(schema)}"
-    return f"SELECT pg_advisory_xact_lock(hashtextextended('{name}', 0))"  # check_schema rejects quotes
+    """Return a statement that blocks all other migrations in the database until the transaction ends.
+
+    There is one lock per database, because branches share a schema and a transaction may migrate several schemas in any
+    order. The second lock excludes earlier releases, which take only that one.
+    """
+    names = "outbox-consumer migrate", f"outbox-consumer migrate {branch} {check_schema(schema)}"  # it rejects quotes
+    return "SELECT " + ", ".join(f"pg_advisory_xact_lock(hashtextextended('{name}', 0))" for name in names)
 
 
 class _StatementBuffer(io.StringIO):
@@ -132,12 +182,10 @@ class _StatementBuffer(io.StringIO):
         return len(text)
 
 
-def _statements(branch: Branch, schema: str, since: str | None, *, script: bool) -> list[str]:
+def _statements(branch: Branch, schema: str, since: str | None) -> list[str]:
     config, written = _config(branch, schema), _StatementBuffer()
     config.output_buffer = written
-    config.attributes["script"] = script
-    with redirect_stdout(written):
-        _upgrade(config, f"{since}:{branch}@head" if since else f"{branch}@head", sql=True)
+    _upgrade(config, f"{since}:{branch}@head" if since else f"{branch}@head", sql=True)
     return written.parts
 
 
@@ -145,7 +193,7 @@ def _upgrade(config: Config, revision: str, *, sql: bool = False) -> None:
     """Run an Alembic upgrade. Alembic is imported lazily, because few processes migrate."""
     import alembic.command
 
-    with _preserve_alembic_context():
+    with _alembic_lock, _preserve_alembic_context():
         alembic.command.upgrade(config, revision, sql=sql)
 
 
