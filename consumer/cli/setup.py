@@ -13,7 +13,9 @@ from consumer.ledger.roles import ROLES
 from consumer.settings import ConsumerSettings
 from outbox.cli.commands import (
     Json,
+    KeepRoles,
     Prefix,
+    RevokeRoles,
     run_migrate,
     warn_of_unknown_variables,
 )
@@ -31,12 +33,23 @@ def migrate(
     Example: consumer migrate
     """
     warn_of_unknown_variables(ConsumerSettings, RelaySettings)
-    run_migrate("consumer", schema or os.environ.get("CONSUMER_SCHEMA") or "public", sql, as_json)
+    run_migrate("consumer", ROLES, schema or os.environ.get("CONSUMER_SCHEMA") or "public", sql, as_json)
 
 
-def roles(schema: Schema = None, prefix: Prefix = "outbox") -> None:
+def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
     """Print SQL that creates least-privilege consumer, operator and monitor roles. Run it in psql as a superuser.
+
+    The script also revokes the access that default privileges gave to roles without a login.
 
     Example: consumer roles | psql app
     """
-    sys.stdout.write(script("consumer", ROLES, schema or os.environ.get("CONSUMER_SCHEMA") or "public", prefix))
+    sys.stdout.write(
+        script(
+            "consumer",
+            ROLES,
+            schema or os.environ.get("CONSUMER_SCHEMA") or "public",
+            prefix,
+            keep=keep or (),
+            revoke=revoke or (),
+        )
+    )

@@ -4,6 +4,8 @@ Invariants:
 
 * A ledger row is retained while its event can be redelivered to any consumer registered in the schema.
 * The ledger row of a waiting event is never purged, and a dead letter never expires before its ledger row.
+* An event can be dead-lettered, purged from the ledger, redelivered and applied. That ledger row is retained while the
+  dead letter exists, because requeuing it would otherwise apply the event again.
 * Deletions are bounded and skip locked rows.
 """
 
@@ -25,6 +27,7 @@ from consumer.ledger.statements import (
     execute,
     qualify,
 )
+from outbox.postgres import isolation
 from outbox.postgres.partitions import Partition, Partitions, covered_until
 
 _DAY_MS = 86_400_000
@@ -198,7 +201,30 @@ class LedgerPartitions:
         Args:
             connection: In autocommit mode.
         """
-        return self._partitions.drop_oldest(connection, lambda found: self._is_expired(connection, found, before))
+        return self._partitions.drop_oldest(
+            connection,
+            lambda found: self._is_expired(connection, found, before),
+            lambda found: self._retain_for_dead_letters(connection, found),
+        )
+
+    def _retain_for_dead_letters(self, connection: Connection, partition: Partition) -> sql.Composed | None:
+        """Return an INSERT of the partition's finished events that still have a dead letter. Scans dead_letters_event.
+
+        The search needs no lock: a later change to a row sets processed_at, which prevents the drop.
+        """
+        search = """
+            SELECT json_agg(p)::text FROM {processed_messages} p
+            WHERE p.event_id >= %(low)s::uuid AND p.event_id < %(high)s::uuid AND outcome <> 'dead'
+                AND (consumer, event_id) IN (
+                    SELECT consumer, event_id FROM {dead_letters}
+                    WHERE event_id >= %(low)s::uuid AND event_id < %(high)s::uuid)
+        """
+        bounds = {"low": _first_id(partition.low), "high": _first_id(partition.high)}
+        [(rows,)] = execute(connection, qualify(self.schema, search), bounds)
+        if rows is None:
+            return None
+        insert = sql.SQL("INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {rows})")
+        return insert.format(table=sql.Identifier(self.schema, "processed_messages"), rows=rows)
 
     def _is_expired(self, connection: Connection, partition: Partition, before: datetime) -> bool:
         if partition.high > before.timestamp() * 1000:
@@ -209,7 +235,7 @@ class LedgerPartitions:
         recent = sql.SQL("SELECT processed_at FROM {} WHERE processed_at >= %s LIMIT 1").format(table)
         waiting = "SELECT FROM {message_failures} WHERE event_id >= %s::uuid AND event_id < %s::uuid LIMIT 1"
         try:
-            with connection.transaction():
+            with isolation.transaction(connection):
                 connection.execute("SET LOCAL statement_timeout = '1s'")
                 connection.execute("SET LOCAL enable_seqscan = off")
                 if row := execute(connection, recent, (before,), binary=True).fetchone():
@@ -232,9 +258,9 @@ class RowCleanup(ConsumerQueries):
     def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
         """Delete up to `limit` ledger rows and `limit` versions last changed before `before`, for all consumers.
 
-        Ledger rows come from the default partition (non-UUIDv7 IDs), excluding waiting events. Scans both tables and
-        locks only the deleted rows. entity_versions can be large and has no index on age, so each call scans the next
-        range of pages.
+        Ledger rows come from the default partition (non-UUIDv7 IDs), excluding waiting events and finished events that
+        still have a dead letter. Scans both tables and locks only the deleted rows. entity_versions can be large and
+        has no index on age, so each call scans the next range of pages.
 
         `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
         its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
@@ -247,9 +273,11 @@ class RowCleanup(ConsumerQueries):
             return 0
         statement = sql.SQL("""
             DELETE FROM {table} WHERE ctid = ANY (ARRAY(
-                SELECT ctid FROM {table} WHERE processed_at < %s AND outcome <> 'waiting'
+                SELECT ctid FROM {table} p WHERE processed_at < %s AND outcome <> 'waiting' AND NOT EXISTS (
+                    SELECT FROM {dead_letters} d
+                    WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
                 LIMIT %s FOR UPDATE SKIP LOCKED))
-        """).format(table=default)
+        """).format(table=default, dead_letters=sql.Identifier(self.schema, "dead_letters"))
         return execute(connection, statement, (before, limit)).rowcount
 
     def _delete_versions(self, connection: Connection, before: datetime, limit: int) -> int:

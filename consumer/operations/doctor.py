@@ -8,7 +8,7 @@ from contextlib import closing
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
-from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE
+from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.settings import ConsumerSettings
 from consumer.worker import MARGIN_SECONDS  # the worker validates retention with the same margin
 from outbox.doctor import (
@@ -16,7 +16,9 @@ from outbox.doctor import (
     Finding,
     Limits,
     check_acl,
+    check_grants,
     check_partition_privileges,
+    check_publications,
     check_purge_privileges,
     check_redis_servers,
     clocks,
@@ -107,6 +109,8 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
         connection, ledger.schema, MAINTENANCE if never_expire else merge_privileges(MAINTENANCE, DEAD_LETTERS)
     )
     yield check_partition_privileges(connection, ledger.schema, "processed_messages")
+    yield from check_grants(connection, "consumer", ledger.schema, ROLES)
+    yield from check_publications(connection, ledger.schema, "processed_messages")
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)

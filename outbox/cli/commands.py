@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -23,11 +23,13 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import psycopg
 import typer
 
-from outbox.doctor import Finding
+from outbox.doctor import Finding, check_grants
 from outbox.doctor.preflight import examine as examine_at_start
 from outbox.doctor.preflight import startup_checks
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
+from outbox.postgres.roles import Role
 from outbox.retry import Stop
 from outbox.settings import (
     Settings,
@@ -66,6 +68,16 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print a JSON list instead.
 Strict = Annotated[bool, typer.Option("--strict", help="Exit code 3 when there are warnings and no errors.")]
 Everything = Annotated[bool, typer.Option("--all", help="Also print the checks that passed.")]
 Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for role or user names, which are server-wide.")]
+KeepRoles = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--keep", metavar="ROLE", help="Keep this role's access from default privileges, and stop reporting it."
+    ),
+]
+RevokeRoles = Annotated[
+    list[str] | None,
+    typer.Option("--revoke", metavar="ROLE", help="Revoke this role's access even if it has a login or was kept."),
+]
 StrictStart = Annotated[
     bool,
     typer.Option(
@@ -174,14 +186,20 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
         )
 
 
-def run_migrate(branch: schemas.Branch, schema: str, sql: bool, as_json: bool) -> None:
-    """Run ``outbox migrate`` or ``consumer migrate``."""
+def run_migrate(branch: schemas.Branch, roles: Mapping[str, Role], schema: str, sql: bool, as_json: bool) -> None:
+    """Run ``outbox migrate`` or ``consumer migrate``, and warn about grants from default privileges."""
     check_schema(schema)
     if sql:
         sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
         return
     with report_elapsed("migrating"):
-        revision = schemas.upgrade(database_url_from_environment(), branch, schema=schema)
+        url = database_url_from_environment()
+        revision = schemas.upgrade(url, branch, schema=schema)
+        with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
+            findings = list(check_grants(connection, branch, schema, roles))
+    for finding in findings:
+        if finding.level != "ok":
+            typer.echo(f"warning: {finding.what}\n  -> {finding.do}", err=True)
     message = f"{branch} tables in schema {schema} are at revision {revision}"
     typer.echo(json.dumps({"tables": branch, "schema": schema, "revision": revision}) if as_json else message)
 

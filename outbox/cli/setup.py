@@ -12,7 +12,9 @@ import typer
 from outbox.cli import completion
 from outbox.cli.commands import (
     Json,
+    KeepRoles,
     Prefix,
+    RevokeRoles,
     run_migrate,
     stop_on_signals,
     warn_of_unknown_variables,
@@ -45,15 +47,26 @@ def migrate(
     Example: for review by a DBA: outbox migrate --sql > outbox.sql
     """
     warn_of_unknown_variables(RelaySettings)
-    run_migrate("outbox", schema or os.environ.get("OUTBOX_SCHEMA") or "public", sql, as_json)
+    run_migrate("outbox", ROLES, schema or os.environ.get("OUTBOX_SCHEMA") or "public", sql, as_json)
 
 
-def roles(schema: Schema = None, prefix: Prefix = "outbox") -> None:
+def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
     """Print SQL that creates least-privilege roles: writer, relay, operator, monitor. Run it in psql as a superuser.
+
+    The script also revokes the access that default privileges gave to roles without a login.
 
     Example: outbox roles | psql app
     """
-    sys.stdout.write(script("outbox", ROLES, schema or os.environ.get("OUTBOX_SCHEMA") or "public", prefix))
+    sys.stdout.write(
+        script(
+            "outbox",
+            ROLES,
+            schema or os.environ.get("OUTBOX_SCHEMA") or "public",
+            prefix,
+            keep=keep or (),
+            revoke=revoke or (),
+        )
+    )
 
 
 def acl(

@@ -27,7 +27,9 @@ from outbox.doctor.findings import (
     warning,
 )
 from outbox.doctor.postgres_checks import (
+    check_grants,
     check_partition_privileges,
+    check_publications,
     check_purge_privileges,
     database,
     partitions,
@@ -43,7 +45,9 @@ __all__ = [
     "Finding",
     "Limits",
     "check_acl",
+    "check_grants",
     "check_partition_privileges",
+    "check_publications",
     "check_purge_privileges",
     "check_redis_servers",
     "clocks",

@@ -84,6 +84,11 @@ def dangerous(finding: Finding) -> bool:
     return finding.level == "warning" and finding.code in _UNSAFE_WARNINGS
 
 
+def is_advisory(finding: Finding) -> bool:
+    """Return whether startup checks log the finding although it does not prevent a strict start."""
+    return finding.level == "warning" and finding.code == "publication"
+
+
 def is_outage(finding: Finding) -> bool:
     """Return whether the finding reports an unavailable server, whose checks are therefore incomplete."""
     return finding.code in _OUTAGES

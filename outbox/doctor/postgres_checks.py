@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
+
+from psycopg import sql
 
 from outbox.doctor.findings import Finding, Limits, error, ok, warning
 from outbox.errors import SchemaError, SettingsError
-from outbox.postgres import connections, poolers
+from outbox.postgres import access, connections, poolers, publications
 from outbox.postgres import schema as schemas
 from outbox.postgres.partitions import Partition
+from outbox.postgres.roles import Role, table_names
 from outbox.store import (
     Connection,
     DatabaseFacts,
@@ -209,3 +213,45 @@ def partitions(present: Sequence[Partition], schema: str, table: str) -> Iterato
         )
     else:
         yield ok("foreign-partitions", f"all partitions of {table} are managed automatically")
+
+
+def check_grants(
+    connection: Connection, branch: schemas.Branch, schema: str, roles: Mapping[str, Role]
+) -> Iterator[Finding]:
+    """Check for other roles that got access to the objects of `branch` through default privileges."""
+    with read_only_transaction(connection):
+        found = access.implicit_grantees(connection, branch, schema, table_names(roles))
+    command = f"{branch} roles" + ("" if schema == "public" else f" --schema {shlex.quote(schema)}")
+    for grantee in found:
+        name = shlex.quote(grantee.role)
+        if grantee.has_login:
+            fix = f"Grant it the generated roles that it needs, then run: {command} --revoke {name} | psql."
+        else:
+            fix = f"Revoke it: {command} | psql."
+        yield warning(
+            "default-privileges",
+            f"role {grantee.role} has access to {format_count(grantee.objects, f'{branch} object')} in schema {schema} "
+            "through default privileges or GRANT ALL, which can expose payloads or let it change what is applied",
+            f"{fix} If the access is intended, run: {command} --keep {name} | psql.",
+        )
+    if not found:
+        yield ok("default-privileges", f"default privileges give no other role access to the {branch} tables")
+
+
+def check_publications(connection: Connection, schema: str, table: str) -> Iterator[Finding]:
+    """Check for publications whose subscribers would stop at the next partition of `table`."""
+    with read_only_transaction(connection):
+        names = [
+            sql.Identifier(name).as_string(None)
+            for name in publications.publishing_partitions(connection, schema, table)
+        ]
+    if not names:
+        yield ok("publication", f"no publication replicates the partitions of {table} under their own names")
+        return
+    statements = " ".join(f"ALTER PUBLICATION {name} SET (publish_via_partition_root = true);" for name in names)
+    yield warning(
+        "publication",
+        f"{schema}.{table} is in publication {', '.join(names)} without publish_via_partition_root: each new partition "
+        "is missing on the subscribers, which stops their replication of all tables",
+        f"Run {statements} Then refresh each subscription WITH (copy_data = false). Or publish only your own tables.",
+    )

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from outbox.doctor import Finding, dangerous, is_outage
+from outbox.doctor.findings import is_advisory
 from outbox.errors import NotStarted
 from outbox.retry import Stop
 
@@ -64,7 +65,7 @@ def examine(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop)
     try:
         _check_until_available(check, stopping, strict=False)
     except Exception:  # a broken check must not stop the process
-        _log.exception("the startup check failed", extra={"action": "start_check_failed"})
+        _log.exception("the startup check could not run; starting without it", extra={"action": "start_check_failed"})
 
 
 def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *, strict: bool) -> list[Finding]:
@@ -73,24 +74,26 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
     If `strict`, return the first unsafe conditions immediately instead.
     """
     unsafe: dict[str, Finding] = {}
+    logged: set[str] = set()
     waiting: set[str] = set()
     delay = _INITIAL_DELAY_SECONDS
     while not stopping.is_set():
         findings = check()
         for finding in findings:
-            if dangerous(finding) and finding.code not in unsafe:
-                unsafe[finding.code] = finding
-                if not strict:
-                    _log.warning(
-                        "startup check: %s: %s -> %s",
-                        finding.code,
-                        finding.what,
-                        finding.do,
-                        extra={"action": "start_danger", "code": finding.code},
-                    )
+            if dangerous(finding):
+                unsafe.setdefault(finding.code, finding)
+            if finding.code not in logged and (is_advisory(finding) or (dangerous(finding) and not strict)):
+                logged.add(finding.code)
+                _log.warning(
+                    "startup check: %s: %s -> %s",
+                    finding.code,
+                    finding.what,
+                    finding.do,
+                    extra={"action": "start_danger", "code": finding.code},
+                )
         missing = [finding for finding in findings if is_outage(finding)]
         if not missing or (strict and unsafe):
-            if not unsafe:
+            if not unsafe and not logged:
                 _log.info("startup check passed", extra={"action": "start_checked"})
             break
         for finding in missing:

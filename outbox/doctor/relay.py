@@ -8,9 +8,9 @@ from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import Finding, Limits
 from outbox.doctor.outbox_checks import OutboxFacts, check_groups, check_outbox, check_publishing, check_retention
-from outbox.doctor.postgres_checks import database, tables, transactions
+from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
 from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_wait_settings, query_servers
-from outbox.postgres.roles import PUBLISHING
+from outbox.postgres.roles import PUBLISHING, ROLES
 from outbox.settings import RelaySettings
 from outbox.store import (
     Connection,
@@ -62,6 +62,8 @@ def _check_database(
     examination.add(transactions(connection, known.facts, limits))
     if not examination.add(tables(connection, "outbox", settings.schema_name, PUBLISHING)):
         return
+    examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
+    examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
     examination.add(
         check_retention(connection, store, settings, {topic_of(stream) for stream in known.streams}, consumer_schema)

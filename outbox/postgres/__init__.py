@@ -1,9 +1,12 @@
 """PostgreSQL infrastructure for producers and consumers.
 
 - `connections`: Connections, response timeouts and the server version check.
+- `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
 - `schema`: The migration runner and revision checks.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.
+- `publications`: Logical replication of the partitioned tables.
 - `roles`: Privileges and the role script.
+- `access`: Grants that result from default privileges.
 """

@@ -15,6 +15,7 @@ from typing import Any, Final, LiteralString, NamedTuple
 import psycopg
 from psycopg import sql
 
+from outbox.postgres import access, isolation, publications
 from outbox.postgres.partition_log import MaintenanceLog
 from outbox.retry import is_database_unavailable
 from outbox.text.formatting import one_line
@@ -61,7 +62,7 @@ def _short_transaction(connection: Connection) -> Iterator[None]:
         psycopg.OperationalError: PostgreSQL terminated the idle transaction.
     """
     try:
-        with connection.transaction():
+        with isolation.transaction(connection):
             connection.execute("SET LOCAL lock_timeout = '250ms'")
             connection.execute("SET LOCAL idle_in_transaction_session_timeout = '2s'")
             yield
@@ -197,10 +198,12 @@ class Partitions:
         default partition would continue with a stale partition list: a reader would miss the moved rows, and a writer
         would fail because its row no longer belongs in the default partition.
         """
+        parent, child = sql.Identifier(self.schema, self.table), sql.Identifier(self.schema, self._name(low, high))
         parts: dict[str, sql.Composable] = {
-            "parent": sql.Identifier(self.schema, self.table),
+            "parent": parent,
             "column": sql.Identifier(self.column),
-            "child": sql.Identifier(self.schema, self._name(low, high)),
+            "child": child,
+            "staging": sql.Identifier(self.schema, f"{self.table}_moving_{low}"),
             "low": sql.Literal(self._bound(low)),
             "high": sql.Literal(self._bound(high)),
         }
@@ -208,7 +211,8 @@ class Partitions:
             parts["default"] = sql.Identifier(default.schema, default.name)
 
         def run(statement: LiteralString) -> psycopg.Cursor[Any]:
-            return connection.execute(sql.SQL(statement).format(**parts, limit=sql.Literal(MOVED_ROWS + 1)))
+            composed = sql.SQL(statement).format(**parts, limit=sql.Literal(MOVED_ROWS + 1))
+            return isolation.ReadCommittedCursor(connection).execute(composed)
 
         if default:
             row = run("""
@@ -233,16 +237,26 @@ class Partitions:
             if default:
                 run("LOCK TABLE {default} IN ACCESS EXCLUSIVE MODE")
             run("CREATE TABLE {child} (LIKE {parent} INCLUDING ALL EXCLUDING IDENTITY)")
+            access.restrict_to_parent(connection, child, parent)
             if (owner := self._owner(connection)) is not None:
-                connection.execute(sql.SQL("ALTER TABLE {} OWNER TO {}").format(parts["child"], sql.Identifier(owner)))
+                connection.execute(sql.SQL("ALTER TABLE {} OWNER TO {}").format(child, sql.Identifier(owner)))
+            # Logical replication would publish rows inserted before ATTACH under the partition's own name, even with
+            # publish_via_partition_root. It ignores unlogged tables.
+            staged = default is not None and busy and publications.has_publications(connection)
+            if staged:
+                run("CREATE UNLOGGED TABLE {staging} (LIKE {parent})")
+            parts["target"] = parts["staging"] if staged else child
             if default:
                 moved = run("""
                     WITH moved AS (DELETE FROM {default} WHERE {column} >= {low} AND {column} < {high} RETURNING *)
-                    INSERT INTO {child} SELECT * FROM moved
+                    INSERT INTO {target} SELECT * FROM moved
                 """)
                 if moved.rowcount and not busy:  # rows arrived after the count; retry with the parent lock
                     raise _NeedsLock
             run("ALTER TABLE {parent} ATTACH PARTITION {child} FOR VALUES FROM ({low}) TO ({high})")
+            if staged:
+                run("INSERT INTO {child} OVERRIDING SYSTEM VALUE SELECT * FROM {staging}")
+                run("DROP TABLE {staging}")
         return True
 
     def _owner(self, connection: Connection) -> str | None:
@@ -263,7 +277,12 @@ class Partitions:
         ).fetchone()
         return row[0] if row else None
 
-    def drop_oldest(self, connection: Connection, is_old: Callable[[Partition], bool]) -> str | None:
+    def drop_oldest(
+        self,
+        connection: Connection,
+        is_old: Callable[[Partition], bool],
+        retained: Callable[[Partition], sql.Composed | None] = lambda _: None,
+    ) -> str | None:
         """Drop the lowest managed partition that satisfies `is_old`, and return its name.
 
         Checks without a lock, then again under ACCESS EXCLUSIVE on the parent and the partition. Partitions with
@@ -272,6 +291,8 @@ class Partitions:
 
         Args:
             connection: Must be in autocommit mode.
+            retained: Returns a statement that reinserts the partition's rows that must outlive it, if any. It is called
+                before locking, and the statement runs in the transaction of the drop.
 
         Raises:
             psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: See `create`.
@@ -281,7 +302,7 @@ class Partitions:
             for old in self.present(connection):
                 if not old.ours or not is_old(old):
                     continue
-                child = sql.Identifier(old.schema, old.name)
+                child, reinsert = sql.Identifier(old.schema, old.name), retained(old)
                 try:
                     with _short_transaction(connection):
                         if not self._try_lock(connection, "drop"):
@@ -291,7 +312,10 @@ class Partitions:
                         if old not in self.present(connection) or not is_old(old):
                             return None
                         connection.execute(sql.SQL("DROP TABLE {}").format(child))
-                except psycopg.errors.DependentObjectsStillExist as error:
+                        if reinsert is not None:
+                            connection.execute(reinsert)
+                # CheckViolation: there is no default partition for the retained rows.
+                except (psycopg.errors.DependentObjectsStillExist, psycopg.errors.CheckViolation) as error:
                     self._log.drop_failed(old.name, error)
                     continue
                 return old.name

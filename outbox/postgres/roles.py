@@ -1,18 +1,20 @@
 """PostgreSQL privileges for each kind of process, and the script that creates the roles.
 
 The doctor commands check these same privileges. The script is idempotent and leaves each role with exactly these
-privileges on the library's tables.
+privileges on the library's tables. It also revokes the implicit grants of other roles; see `outbox.postgres.access`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from psycopg import sql
 
-from outbox.postgres.schema import COLUMNS, Branch
+from outbox.errors import SettingsError
+from outbox.postgres import access, isolation
+from outbox.postgres.schema import COLUMNS, Branch, do_block
 from outbox.settings import check_role_prefix, check_schema
 
 Privileges = Mapping[str, str]  #: comma-separated privileges by table
@@ -87,25 +89,42 @@ ROLES: Final[Mapping[str, Role]] = {
 }
 
 
-def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", prefix: str = "outbox") -> str:
+def table_names(roles: Mapping[str, Role]) -> set[str]:
+    """Return the tables and views of the branch that `roles` belong to."""
+    return {table for role in roles.values() for table in role.rights}
+
+
+def script(
+    branch: Branch,
+    roles: Mapping[str, Role],
+    schema: str = "public",
+    prefix: str = "outbox",
+    *,
+    keep: Sequence[str] = (),
+    revoke: Sequence[str] = (),
+) -> str:
     """Return a psql script that creates the roles.
 
     Run it as a superuser, or as an owner of the database and tables who has CREATEROLE.
 
     Args:
         prefix: Prefix of the role names. Roles are shared by all databases of a server.
+        keep, revoke: See `outbox.postgres.access.revoke_statements`.
 
     Raises:
-        SettingsError: The schema name or prefix is invalid.
+        SettingsError: The schema name or prefix is invalid, or a role is in both `keep` and `revoke`.
     """
     check_schema(schema)
     check_role_prefix(prefix)
-    known = {table for role in roles.values() for table in role.rights}
+    if both := set(keep) & set(revoke):
+        raise SettingsError(f"role {min(both)!r} is given to both --keep and --revoke")
+    known = table_names(roles)
     lines = [
         f"-- Roles for the {branch} tables in schema {schema}. They cannot log in; grant them to login roles:",
         f"--   CREATE ROLE shop LOGIN PASSWORD '...' IN ROLE {prefix}_{next(iter(roles))};",
         f"-- Rerun after every `{branch} migrate`. It revokes the roles' other privileges on these tables.",
         "BEGIN;",
+        f"{isolation.READ_COMMITTED};",
         "SET LOCAL lock_timeout = '300ms';",
     ]
     for name, role in roles.items():
@@ -114,11 +133,11 @@ def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", pr
             "",
             f"-- {grantee}: {role.task}",
             # CREATE ROLE has no IF NOT EXISTS, and the script may be running concurrently in another database.
-            _block(f"CREATE ROLE {grantee}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
+            do_block(f"CREATE ROLE {grantee}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
             f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {grantee};",
         ]
         if role.owns:
-            lines.append(_block(_TRANSFER_OWNERSHIP.format(table=_name(schema, role.owns), grantee=grantee)))
+            lines.append(do_block(_TRANSFER_OWNERSHIP.format(table=_name(schema, role.owns), grantee=grantee)))
         if role.triggers:
             lines.append(f"GRANT EXECUTE ON FUNCTION {_name(schema, role.triggers)} TO {grantee};")
         lines.append(
@@ -130,7 +149,12 @@ def script(branch: Branch, roles: Mapping[str, Role], schema: str = "public", pr
                 granted.setdefault(rights, []).append(_name(schema, table))
         lines += [f"GRANT {rights} ON {', '.join(tables)} TO {grantee};" for rights, tables in granted.items()]
         if role.sees_sessions:
-            lines.append(_block(_GRANT_STATISTICS.format(grantee=grantee)))
+            lines.append(do_block(_GRANT_STATISTICS.format(grantee=grantee)))
+    lines += [
+        "",
+        "-- Revoke the access that default privileges gave to other roles. Roles with a login are only reported.",
+        *access.revoke_statements(branch, schema, known, keep, revoke),
+    ]
     return "\n".join([*lines, "", "COMMIT;", ""])
 
 
@@ -152,11 +176,3 @@ _GRANT_STATISTICS: Final = """
 
 def _name(*parts: str) -> str:
     return sql.Identifier(*parts).as_string(None)
-
-
-def _block(body: str) -> str:
-    """Wrap `body` in a DO block whose quote tag does not occur in it. Schema names may contain dollar signs."""
-    tag = "do"
-    while f"${tag}$" in body:
-        tag += "_"
-    return f"DO ${tag}$ BEGIN {body} END ${tag}$;"
