@@ -163,6 +163,10 @@ def test_checks_work_with_least_privilege(database_url: str, own_valkey: Callabl
         harness.write(1)
         assert drain(harness.relay()).published == 1, "these permissions suffice for the relay"
         findings = examine(harness.settings())
+        assert single(findings, "redis-rights").level == "warning", "they do not suffice for backfills"
+        least.append("+hgetall")
+        acl_user_url(server, "~*", *least)
+        findings = examine(harness.settings())
         assert single(findings, "redis-rights").level == single(findings, "redis-info").level == "ok"
         assert "CONFIG GET" in single(findings, "redis-replication").what
         acl_user_url(server, "~*", *least, "-xadd", "-xtrim")
