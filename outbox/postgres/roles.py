@@ -47,14 +47,14 @@ class Role:
 
     Attributes:
         task: The role's purpose.
-        rights: Table privileges.
+        privileges: Table privileges.
         owns: The table it owns, including partitions. Only the owner can create and drop partitions.
         triggers: That table's trigger function. Partitions inherit the trigger, so creating one requires EXECUTE.
         sees_sessions: Whether it can see the transaction age, and therefore the statements, of other roles.
     """
 
     task: str
-    rights: Privileges = field(default_factory=dict)
+    privileges: Privileges = field(default_factory=dict)
     owns: str | None = None
     triggers: str | None = None
     sees_sessions: bool = False
@@ -91,7 +91,7 @@ ROLES: Final[Mapping[str, Role]] = {
 
 def table_names(roles: Mapping[str, Role]) -> set[str]:
     """Return the tables and views of the branch that `roles` belong to."""
-    return {table for role in roles.values() for table in role.rights}
+    return {table for role in roles.values() for table in role.privileges}
 
 
 def script(
@@ -144,10 +144,10 @@ def script(
             f"REVOKE ALL ON {', '.join(_name(schema, table) for table in sorted(known - owned))} FROM {grantee};"
         )
         granted: dict[str, list[str]] = {}
-        for table, rights in role.rights.items():
+        for table, privileges in role.privileges.items():
             if table not in owned:
-                granted.setdefault(rights, []).append(_name(schema, table))
-        lines += [f"GRANT {rights} ON {', '.join(tables)} TO {grantee};" for rights, tables in granted.items()]
+                granted.setdefault(privileges, []).append(_name(schema, table))
+        lines += [f"GRANT {privileges} ON {', '.join(tables)} TO {grantee};" for privileges, tables in granted.items()]
         if role.sees_sessions:
             lines.append(do_block(_GRANT_STATISTICS.format(grantee=grantee)))
     lines += [
