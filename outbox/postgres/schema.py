@@ -247,6 +247,8 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
     found = row[0] if row else None
     if found is None:
         missing = missing_tables_error(branch, schema)
+        # This runner creates both branches' version tables, so it knows the name. The consumer extension is in a higher
+        # layer, and the hint needs none of the consumer's own tables.
         consumer_table = f'"{schema}".consumer_schema_version'
         if branch == "outbox" and connection.execute("SELECT to_regclass(%s)", (consumer_table,)).fetchone() != (None,):
             raise SchemaError(
