@@ -5,6 +5,7 @@
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
 - `schema`: The migration runner and revision checks.
+- `caller_migration`: Migrations inside the caller's transaction.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.
 - `publications`: Logical replication of the partitioned tables.
 - `roles`: Privileges and the role script.
