@@ -113,9 +113,10 @@ class PendingScanner:
     process_name: str
     idle_seconds: float
     _cursors: dict[str, str | None] = field(default_factory=dict)
+    _finished: set[str] = field(default_factory=set)  # streams that the current scan has completed
 
     def claim(self, streams: Sequence[str], count: int) -> tuple[list[Delivery], int, bool]:
-        """Reclaim up to `count` deliveries per stream, skipping the remaining streams after READ_BYTES.
+        """Reclaim up to `count` deliveries per stream, leaving the remaining streams for later after READ_BYTES.
 
         Returns:
             The deliveries, the number of entries deleted while pending, and whether more may be due.
@@ -127,6 +128,8 @@ class PendingScanner:
         missing = size = 0
         more = False
         for stream in streams:
+            if stream in self._finished:
+                continue
             if size >= READ_BYTES:
                 return found, missing, True
             try:
@@ -136,7 +139,10 @@ class PendingScanner:
             except (GroupLost, StreamUnusable):
                 continue  # keep the other streams' deliveries; the next read handles the error
             self._cursors[stream] = claim.cursor
-            more = more or claim.cursor is not None
+            if claim.cursor is None:
+                self._finished.add(stream)
+            else:
+                more = True
             found += claim.deliveries
             size += bytes_of(claim.deliveries)
             missing += len(claim.missing)
@@ -150,4 +156,6 @@ class PendingScanner:
                     claim.missing[0],
                     extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
                 )
+        if not more:
+            self._finished.clear()
         return found, missing, more

@@ -71,7 +71,7 @@ class Budget:
         left, pending = self.left, [value]
         while pending and left >= 0:
             value = pending.pop()
-            members = _members_of(type(value))(value)
+            members = _members_of(value.__class__)(value)
             left -= len(members)
             if left >= 0:
                 for item in members:
@@ -97,7 +97,7 @@ def check_size(payload: Any, name: str) -> None:
 
     def size_of(value: Any, depth: int) -> int:
         nonlocal repeated
-        kind = type(value)
+        kind: Any = type(value)
         if kind in _SCALARS:
             return value.bit_length() * 3 // 10 + 1 if kind is int else len(repr(value))
         if known := sizes.get(id(value)):

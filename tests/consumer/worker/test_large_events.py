@@ -58,12 +58,14 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
             for delivery in found:
                 received[delivery.stream].append(delivery.fields[b"id"])
         assert received == sent
-        scanner, claimed, more = PendingScanner(router, "group", "live", 0), set[bytes](), True
-        while more:
+        scanner, claimed = PendingScanner(router, "group", "live", 0), set[bytes]()
+        for _ in range(10):
             found, missing, more = scanner.claim(streams, 2000)
             assert (bytes_of(found) <= LIMIT, missing) == (True, 0)
             claimed |= {delivery.fields[b"id"] for delivery in found}
-        assert len(claimed) == 136
+            if not more:
+                break
+        assert (len(claimed), more) == (136, False)
 
 
 def test_many_lanes_and_group_size(client: redis.Redis, database_url: str, redis_url: str, prefix: str) -> None:
