@@ -135,7 +135,7 @@ class Maintenance:
             nonlocal more
             register_new_topics(self._context, self._ledger, raw)
             new = self._ledger.retention.register(raw, self._settings.ledger_retention_days * DAY_SECONDS, oldest)
-            if not self._consumer.has_queues:
+            if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:
                 self._subscription.gaps_timer.trigger()

@@ -93,7 +93,8 @@ def trace(
             local = {name for name, *_ in consumer_extension().subscriptions(connection, consumer_schema) or ()}
         try:
             found = _add_redis_state(transport, found, declared)
-            gaps |= {name: report.gaps for name, report in transport.reports.read().items() if name not in local}
+            reports = transport.reports.read() if transport.reports else {}
+            gaps |= {name: report.gaps for name, report in reports.items() if name not in local}
         except TransportError as error:
             found = replace(found, groups=_groups_from_progress(found, declared), redis_error=str(error))
         return _mark_skipped(found, gaps)

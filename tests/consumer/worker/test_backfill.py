@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
@@ -16,6 +16,7 @@ from consumer import Consumer
 from consumer.cli import app
 from consumer.worker import gaps as gap_tracking
 from outbox import Job, record
+from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError
 from outbox.operations.consumer_status import stored_consumers
 from outbox.operations.problems import consumer_problems
@@ -23,21 +24,28 @@ from outbox.operations.replay import Selection, replay
 from outbox.operations.trace import trace
 from outbox.store import Store
 from outbox.telemetry import OpenGaps
-from outbox.transport import MemoryTransport, streams_of
+from outbox.transport import MemoryTransport, Router, streams_of
+from outbox.transport.redis import acl
 from tests.support.backfill import BackfillHarness, handlers
+from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC
 from tests.support.restore import records
+from tests.support.waiting import eventually
 
 QUEUE = f"queue/{TOPIC}"
 REPLAY = f"{TOPIC}:@ledger"
 
 
-@pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackfillHarness]:
+@pytest.fixture(autouse=True)
+def short_intervals_and_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("_IDLE_SECONDS", 0.05), ("_BUSY_SECONDS", 0.0), ("_RESEND_SECONDS", 0.05)):
         monkeypatch.setattr(gap_tracking, name, value)
     monkeypatch.setattr(gap_tracking, "HOLD_SECONDS", 600)
     monkeypatch.setattr("outbox.relay.backfill._PAGE_EVENTS", 5)
+
+
+@pytest.fixture
+def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackfillHarness]:
     monkeypatch.setenv("DATABASE_URL", database_url)
     with BackfillHarness(database_url, redis_url, prefix) as created:
         yield created
@@ -127,6 +135,19 @@ def test_backfill_survives_a_fault_after_a_page_is_published(site: BackfillHarne
 
 
 def test_lanes_are_backfilled_by_several_workers_and_relays(site: BackfillHarness) -> None:
+    backfill_lanes(site)
+
+
+@pytest.mark.long
+def test_lanes_are_backfilled_in_a_cluster(database_url: str) -> None:
+    with (
+        Cluster(replicas=False) as cluster,
+        BackfillHarness(database_url, cluster.url, client=cluster.clients[0]) as site,
+    ):
+        backfill_lanes(site)
+
+
+def backfill_lanes(site: BackfillHarness) -> None:
     lanes = {TOPIC: 3}
     site.start_relay(lanes=lanes)
     site.lose(ids := site.deliver(30, lanes=lanes))
@@ -134,8 +155,49 @@ def test_lanes_are_backfilled_by_several_workers_and_relays(site: BackfillHarnes
         site.open_gap(None, "restored", stream)
     site.start_relay(lanes=lanes)
     site.start_worker(handlers(), lanes=lanes), site.start_worker(handlers(), lanes=lanes)
-    site.run_until(lambda: len(site.applied()) >= 30)
+    site.run_until(lambda: not site.gaps())
     assert sorted(site.applied()) == sorted(ids)
+
+
+def test_backfill_needs_only_the_generated_acl(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
+    server = own_valkey()
+    with BackfillHarness(database_url, server.url) as site:
+        for rule in acl.users([TOPIC]):
+            site.redis.execute_command(*rule.split(), ">pw")
+        ids, position = restored(site, redis_url=server.url.replace("://", "://outbox_relay:pw@"))
+        site.open_gap(position, "unverified")
+        site.start_worker(handlers(), redis_url=server.url.replace("://", "://outbox_consumer:pw@"))
+        site.run_until(lambda: not site.gaps())
+        assert site.applied() == ids
+
+
+def test_earlier_acl_keeps_delivering_with_one_warning(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
+) -> None:
+    server = own_valkey()
+    with BackfillHarness(database_url, server.url) as site:
+        for rule in acl.users([TOPIC]):
+            site.redis.execute_command(*rule.split(), ">pw", "-hgetall", *(["-hset"] * ("outbox_consumer" in rule)))
+        site.start_relay(redis_url=server.url.replace("://", "://outbox_relay:pw@"))
+        site.start_worker(handlers(start="earliest"), redis_url=server.url.replace("://", "://outbox_consumer:pw@"))
+        ids = site.write(3)
+        site.run_until(lambda: site.applied() == ids)
+        assert len(records(caplog, "backfill_denied")) == 1
+        assert site.conditions() == ["backfilling"]
+
+
+def test_nothing_is_backfilled_while_redis_is_low_on_memory(
+    site: BackfillHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids, position = restored(site)
+    site.open_gap(position, "restored")
+    site.start_worker(handlers()).run_once()
+    with monkeypatch.context() as patch:
+        patch.setattr(Router, "memory_share", lambda _: 0.99)
+        eventually(lambda: site.running[0].run_once() and not site.redis.exists(f"{site.key()}:backfill"))
+        assert not site.length(REPLAY)
+    site.run_until(lambda: not site.gaps())
+    assert site.applied() == ids
 
 
 def test_position_of_another_outbox_starts_at_the_beginning(site: BackfillHarness) -> None:
