@@ -140,10 +140,10 @@ class StreamUnusable(TransportError):
 
 
 class TooLarge(StreamUnusable):
-    """A batch exceeds the Redis ``proto-max-bulk-len`` limit, 512 MB by default.
+    """One event is too large for Redis or for a proxy in front of it. Only its own stream is blocked.
 
-    To do: run ``CONFIG SET proto-max-bulk-len 512mb`` and update the configuration file. The stream resumes within a
-    minute. If a single event is that large, delete it from the outbox. ``OUTBOX_BATCH_BYTES`` limits future batches.
+    To do: raise ``proto-max-bulk-len``, ``client-query-buffer-limit``, ``maxmemory`` or the proxy's limit, or delete
+    the named event from the outbox. The stream resumes within a minute.
     """
 
     def __init__(self, message: str) -> None:
@@ -193,6 +193,18 @@ class StaleRelay(OutboxError):
         )
         self.stream = stream
         self.epoch = epoch
+
+
+class RelayRefused(StaleRelay):
+    """Another copy of this database holds the publisher lease, so this relay does not write to Redis.
+
+    To do: give a copy its own ``REDIS_URL`` or ``OUTBOX_KEY_PREFIX``. During a move, stop the old database's relays. If
+    this database should publish, run ``outbox new-epoch``.
+    """
+
+    def __init__(self, message: str) -> None:
+        OutboxError.__init__(self, message)
+        self.stream, self.epoch = "", 0  # the refusal applies to all streams
 
 
 class StaleConsumer(OutboxError):

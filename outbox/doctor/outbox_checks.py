@@ -14,6 +14,7 @@ from outbox.errors import OtherOutbox, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitions import MOVED_ROWS
 from outbox.postgres.roles import MAINTENANCE
+from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import (
@@ -61,6 +62,7 @@ class PublishingState:
     unsealed: Collection[str]
     relays: int | None
     moved: bool
+    candidate: Candidate | None = None
 
 
 def check_outbox(
@@ -69,6 +71,7 @@ def check_outbox(
     yield check_purge_privileges(connection, settings.schema_name, MAINTENANCE)
     yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
+    candidate = Candidate.read(store, connection)
     with read_only_transaction(connection):
         heads, known.progress = store.batches.heads(connection), store.groups.progress(connection)
         known.published = PublishingState(
@@ -78,6 +81,7 @@ def check_outbox(
             store.status.unsealed(connection, _MAX_UNSEALED),
             store.status.relay_count(connection),
             moves.locate(connection, store.schema).moved,
+            candidate,
         )
     known.streams = [head.stream for head in heads]
     yield from _lanes(heads, settings)
@@ -212,7 +216,7 @@ def check_publishing(
         for stream, found in markers.items()
         if stream in newest
     )
-    if reason := stale_reason(markers, known.epoch):
+    if reason := (known.candidate and known.candidate.refusal(router)) or stale_reason(markers, known.epoch):
         yield error("stale-relay", *split_remedy(reason))
     elif known.moved:
         yield warning("relay-missing", *split_remedy(moves.NOT_ADOPTED))

@@ -20,6 +20,7 @@ from outbox.operations.consumer_status import (
 )
 from outbox.operations.models import GroupStatus, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
+from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, is_other_outbox, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
@@ -117,6 +118,8 @@ def collect_status(
     shares = with_timeout(
         lambda: store.batches.range_totals(connection, {part for each in observed for part in each.parts()})
     )
+    candidate = None if redis_error else with_timeout(lambda: Candidate.read(store, connection))
+    refused = candidate.refusal(transport) if candidate else None
     return Status(
         relays,
         epoch,
@@ -126,7 +129,7 @@ def collect_status(
         unsealed,
         [_stream_status(each, shares, stored) for each in observed],
         [],
-        stale_reason(markers, epoch),
+        refused or stale_reason(markers, epoch),
         location.moved,
         merged,
         sorted(unknown),

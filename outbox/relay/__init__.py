@@ -8,6 +8,7 @@ batch number stands by and retries later.
 * `catch_up`: republishing to streams that are behind.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
 * `epochs`, `lost_events`: failovers, restores and moves.
+* `lease`, `succession`: refusing relays on copies of the database.
 * `backpressure`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.
 * `maintenance`, `retention`: creating partitions and removing expired events.

@@ -25,7 +25,7 @@ from outbox.transport import Marker, Part, topic_of
 
 _log = logging.getLogger("outbox.relay")
 
-#: Backoff after a batch that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
+#: Backoff after an event that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
 _BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10, 60.0
 
 

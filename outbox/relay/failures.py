@@ -30,7 +30,10 @@ class StreamFailures:
         if self.codes.get(name) != error.code or now - self._logged_at.get(name, 0.0) >= _REMIND_SECONDS:
             self._logged_at[name] = now
             _log.warning(
-                "cannot publish to stream %s: %s", name, error, extra={"action": "stream_failed", "stream": name}
+                "cannot publish to stream %s (its events remain in the outbox and are retried): %s",
+                name,
+                error,
+                extra={"action": "stream_failed", "stream": name},
             )
         self.codes[name] = error.code
         self._context.observe(StreamFailed(name, error.code))

@@ -10,7 +10,15 @@ from typing import TypeVar
 
 import psycopg
 
-from outbox.errors import AlreadySealed, NotYetSafe, OutboxError, TransportError, TransportUnavailable
+from outbox.errors import (
+    AlreadySealed,
+    NotYetSafe,
+    OutboxError,
+    RelayRefused,
+    StaleRelay,
+    TransportError,
+    TransportUnavailable,
+)
 from outbox.relay.backfill import BackfillServer
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.catch_up import CatchUp
@@ -18,6 +26,7 @@ from outbox.relay.context import Counts, RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.inspection import StreamInspector
+from outbox.relay.lease import PublisherLease
 from outbox.relay.maintenance import OutboxMaintenance
 from outbox.relay.publisher import Publisher
 from outbox.relay.sealer import Sealer
@@ -58,6 +67,7 @@ class Relay:
     ) -> None:
         self._context = context = RelayContext(settings, transport, observer)
         self.pulses = {"relay": context.heartbeat}
+        self._lease = PublisherLease(context)
         self._streams = streams = Streams(context)
         self._failures = failures = StreamFailures(context)
         self._epochs = epochs = EpochTracker(context, streams)
@@ -118,7 +128,10 @@ class Relay:
         self._context.transport.close()
 
     def _on_failure(self, error: BaseException) -> None:
-        self._context.heartbeat.record_failure(outage_reason(error))
+        refused = isinstance(error, RelayRefused)
+        self._context.heartbeat.record_failure(
+            "refused: another database holds the publisher lease" if refused else outage_reason(error)
+        )
         # Status counts relays by their sessions, so stay connected while only Redis is unavailable.
         if not isinstance(error, TransportUnavailable):
             self._context.disconnect()
@@ -214,6 +227,7 @@ class Relay:
     def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
+        self._lease.hold(connection, reloading=not self._loaded)
         if self._maintenance.partition_timer.is_due():
             self._maintenance.create_partitions(connection)
         if self._loaded:
@@ -237,6 +251,8 @@ def _error_code(error: BaseException) -> str | None:
     """Return the server's error code. PostgreSQL connection failures have no SQLSTATE and give ``unreachable``."""
     if isinstance(error, psycopg.Error):
         return error.sqlstate or "unreachable"
+    if isinstance(error, StaleRelay):
+        return type(error).__name__
     return error.code if isinstance(error, TransportError) else None
 
 

@@ -47,7 +47,7 @@ class OutboxMaintenance:
         except psycopg.errors.InsufficientPrivilege as error:
             self.partition_timer.reset(_DENIED_RETRY_SECONDS)
             _log.warning(
-                "cannot create outbox partitions, so events are stored in the default partition: %s",
+                "cannot create outbox partitions, so events go to the default partition; run `outbox doctor`: %s",
                 one_line(error),
                 extra={"action": "partitions_denied"},
             )
@@ -70,7 +70,7 @@ class OutboxMaintenance:
         except psycopg.errors.InsufficientPrivilege as error:
             self.retention_timer.reset(_DENIED_RETRY_SECONDS)
             _log.warning(
-                "cannot remove events older than OUTBOX_RETENTION_SECONDS: %s",
+                "cannot remove events older than OUTBOX_RETENTION_SECONDS; run `outbox doctor`: %s",
                 one_line(error),
                 extra={"action": "retention_denied"},
             )

@@ -31,7 +31,7 @@ class Stream:
         length: Entries at the last inspection, plus those published since.
         paused: The pause reason, ``memory`` or ``length``.
         refresh: When to refresh `seen_at` for idle groups.
-        backoff: After an oversized batch, the preceding marker and retry time. Applies while the marker is unchanged.
+        backoff: After an oversized event, the preceding marker and retry time. Applies while the marker is unchanged.
     """
 
     seq: int = 0

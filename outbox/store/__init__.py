@@ -4,7 +4,7 @@
 * `windows`: reading new and sealed events.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.
-* `epochs`, `moves`: failovers, restores and moves to another cluster.
+* `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `retention`: creating partitions and removing expired rows.
 * `events`, `status`: operator queries.
 * `server`: server properties, sessions and privileges.
@@ -20,6 +20,7 @@ from outbox.store.epochs import EpochQueries
 from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, SelectionSummary
 from outbox.store.groups import Group, GroupProgress, GroupQueries
 from outbox.store.inserts import insert, insert_expression
+from outbox.store.leases import LeaseQueries
 from outbox.store.pauses import Pause, PauseQueries
 from outbox.store.retention import PartitionQueries, RetentionQueries
 from outbox.store.server import (
@@ -87,6 +88,7 @@ class Store:
         self.groups = GroupQueries(statements)
         self.pauses = PauseQueries(statements)
         self.epochs = EpochQueries(statements)
+        self.leases = LeaseQueries(statements)
         self.partitions = PartitionQueries(statements, partitions)
         self.retention = RetentionQueries(statements, partitions)
         self.events = EventQueries(statements, self.batches)

@@ -39,6 +39,13 @@ class EpochQueries:
         ).fetchone()
         return str(row[0]) if row else ""
 
+    def began_on(self, connection: Connection) -> int | None:
+        """Return the timeline on which the current epoch began, or None if it is unknown."""
+        row = connection.execute(
+            self._sql("SELECT timeline FROM {outbox_epoch} ORDER BY epoch DESC LIMIT 1")
+        ).fetchone()
+        return row[0] if row else None
+
     def open(self, connection: Connection, epoch: int) -> None:
         """Open an epoch unless it already exists."""
         connection.execute(

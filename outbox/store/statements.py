@@ -57,7 +57,15 @@ class Statements:
             "fence": sql.SQL("TRUE"),
         } | {
             name: sql.Identifier(schema, name)
-            for name in ("outbox", "outbox_batch", "outbox_stream", "outbox_epoch", "outbox_group", "outbox_pause")
+            for name in (
+                "outbox",
+                "outbox_batch",
+                "outbox_stream",
+                "outbox_epoch",
+                "outbox_group",
+                "outbox_pause",
+                "outbox_lease",
+            )
         }
 
         self._composed: dict[str, sql.SQL] = {}

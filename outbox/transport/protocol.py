@@ -2,8 +2,9 @@
 
 A transport is a fast copy of the outbox that may lose data at any time. It guarantees only the following:
 
-* `publish` is a compare-and-set: a part is added atomically, and only if the stream's marker (publish checkpoint) is
-  the expected one. A stream that loses entries also loses its marker or reverts to an older one.
+* `publish` is a compare-and-set: a part is added only if the stream's marker (publish checkpoint) is the expected one,
+  and the marker advances only once all of it is there. A stream that loses entries also loses its marker or reverts to
+  an older one.
 * An entry that a group has read is pending until acknowledged, and other workers can claim it meanwhile.
 * A new group starts at the beginning of the stream.
 
@@ -41,7 +42,8 @@ class Transport(Protocol):
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
         """Publish each part whose expected marker matches. Return the resulting marker or error per part.
 
-        A part is in the stream if and only if the returned marker is its own. Parts are independent.
+        A part is in the stream if and only if the returned marker is its own. Parts are independent. A failed
+        part may leave its first events in the stream. `TooLarge` names a single event that does not fit.
 
         Raises:
             NotYetSafe: Parts were published but have not reached the durability set by `Wait`. See `confirm`.

@@ -29,6 +29,7 @@ class Router:
 
     def __init__(self, streams: StreamTransport, lists: ListTransport, reports: ConsumerReports | None = None) -> None:
         self.streams, self.lists, self.reports = streams, lists, reports
+        self.leases = streams.leases
 
     @classmethod
     def from_url(

@@ -194,7 +194,7 @@ def publishes_before_it_seals() -> None:
 
 def ignores_markers() -> None:
     """Publish without comparing the marker, so that data loss in Redis goes undetected."""
-    script = StreamTransport._PUBLISH.text.replace("current ~= ARGV[1] or ", "")
+    script = StreamTransport._PUBLISH.text.replace("marker ~= ARGV[1] or ", "")
     assert script != StreamTransport._PUBLISH.text
     digest = hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
     _patch(StreamTransport, "_PUBLISH", Script(script, digest))

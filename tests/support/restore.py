@@ -11,7 +11,7 @@ import pytest
 
 from outbox.embedded import postgres_servers
 from outbox.relay import Relay
-from tests.support.relay_harness import drain
+from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
 #: PostgreSQL installations that include pg_basebackup.
@@ -27,6 +27,12 @@ every_version = pytest.mark.parametrize(
 def drained(relay: Relay) -> None:
     """Drain a relay, retrying until it has reconnected."""
     eventually(lambda: drain(relay), ignoring=(psycopg.OperationalError,))
+
+
+def expire_lease(harness: RelayHarness) -> None:
+    """Make the publisher lease look as if its holder's relays had stopped long ago."""
+    for key in harness.redis.scan_iter(f"{harness.prefix}{{:lease:*"):
+        harness.redis.hset(key, "renewed", 0)
 
 
 def records(caplog: pytest.LogCaptureFixture, action: str) -> list[Any]:

@@ -7,7 +7,7 @@
 --            added    jobs added since the counters were last reset by a marker restart
 --            ended    jobs removed since then; added minus ended is the outstanding count
 --            damaged  jobs were missing at the last restart, so a job marked ready may be in no list
---            lanes, keep, stays, oldest, replayed, outbox, waited: see marker.lua
+--            lanes, keep, stays, oldest, replayed, partial, outbox, waited: see marker.lua
 --            group    the owning consumer
 --            asked    time of the last worker poll, in milliseconds
 --            turn     number of claimed jobs, which drives the priority rotation

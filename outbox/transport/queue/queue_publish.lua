@@ -1,7 +1,7 @@
 -- Publish one batch to one queue with a compare-and-set on the marker. Like publish.lua, it can also just read or
 -- update the marker. It also enqueues jobs that bypass the outbox.
 --
--- KEYS     see queue.lua, which is prepended
+-- KEYS     see queue.lua, which is prepended with pieces.lua
 -- ARGV     as in publish.lua. ARGV[6] may also be 'enqueue': add jobs outside any batch, ignoring the marker and
 --          skipping known IDs.
 --
@@ -10,14 +10,13 @@
 -- An outstanding job is not added again, but one that has left the queue is: the relay republishes only jobs that
 -- PostgreSQL does not record as done, and the ledger deduplicates them.
 --
--- All checks precede the first write, which is rejected when memory is full, so a batch is added atomically.
+-- All checks precede the first write, which is rejected when memory is full, so a call is atomic.
 
 local n = sizes()
 local marker, outstanding = read_marker(n)
 local mode = ARGV[6]
-if mode ~= 'enqueue' and (ARGV[2] == '' or marker ~= ARGV[1] or (marker == ARGV[2] and mode == '')) then
-  return marker
-end
+local rejected = mode ~= 'enqueue' and rejection(marker)
+if rejected then return rejected end
 
 local function parse_due(text)  -- RFC 3339 to milliseconds, rounded up; 0 if malformed, which the consumer reports
   local year, month, day, hour, minute, second, rest =
@@ -133,7 +132,6 @@ if damaged then  -- rebuild the counters and :batches from the remaining jobs
 elseif restart then
   call('HDEL', metadata, 'damaged')
 end
-if restart then call('HDEL', metadata, 'replayed') end
 
 local lists, new, batch_scores, earliest = {[high] = {}, [normal] = {}, [low] = {}}, 0, {}, nil
 local now = format_int(time)
@@ -195,11 +193,6 @@ if mode == 'enqueue' then return added end
 if ARGV[7] ~= '' and not (marker ~= '' and call('HGET', metadata, 'outbox')) then
   call('HSET', metadata, 'outbox', ARGV[7])
 end
-if mode == 'append' then
-  local started, appends = string.match(call('HGET', metadata, 'replayed') or '', '^(%d+):(%d+)$')
-  if not started then started, appends = format_int(time * 1000), 0 end
-  call('HSET', metadata, 'replayed', started .. ':' .. format_int(appends + 1))
-end
 if call('HEXISTS', metadata, 'added') == 0 then call('HSET', metadata, 'added', '0') end
-call('HSET', metadata, 'batch', ARGV[2])
-return ARGV[2]
+call('HSET', metadata, 'batch', new_marker)
+return finish()

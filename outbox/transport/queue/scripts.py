@@ -17,7 +17,7 @@ HOLD = Script.of("queue/queue", "queue/queue_hold", flags="allow-oom")
 SETTLE = Script.of("queue/queue", "queue/queue_settle", flags="allow-oom")
 INSPECT = Script.of("queue/queue", "queue/queue_inspect")
 GROUP = Script.of("queue/queue", "queue/queue_group", flags="allow-oom")  # draining a full server needs a consumer
-PUBLISH = Script.of("queue/queue", "queue/queue_publish")
+PUBLISH = Script.of("queue/queue", "redis/pieces", "queue/queue_publish")
 
 
 def log_lost(stream: str, lost: Sequence[bytes]) -> None:

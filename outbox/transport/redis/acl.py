@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from outbox.envelope import is_queue
+from outbox.transport.redis.lease import LEASE_PREFIX
 from outbox.transport.reports import REPORTS_KEY
 
 _ALWAYS: Final = "info time eval evalsha exists hmget cluster|slots cluster|info asking"
@@ -59,6 +60,8 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
         allowed += [_QUEUES[kind]] * (bool(queues) or not topics)
         allowed.append(_REPORTS[kind])
         rules = [f"~{key}" for key in keys]
+        if topics and kind != "consumer":
+            rules.append(f"~{key_prefix}{{{LEASE_PREFIX}*")
         if kind != "monitor":
             rules += [f"&{channel}" for channel in channels]
         rules += [f"+{command}" for command in _unique_commands(allowed)]

@@ -14,7 +14,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import compress
 from typing import Any, ClassVar, Self
 
 import redis
@@ -24,7 +23,6 @@ from outbox.errors import (
     NotYetSafe,
     SettingsError,
     StreamUnusable,
-    TooLarge,
     TransportError,
     TransportUnavailable,
 )
@@ -33,13 +31,12 @@ from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
-from outbox.transport.redis.replies import is_too_old, parse_info, parse_pairs, query_optional
+from outbox.transport.redis.lease import Leases
+from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
+from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, answer
 from outbox.transport.types import Marker, Part, StreamInfo, Wait
-
-#: The default and minimum of proto-max-bulk-len. Redis disconnects a client that exceeds the limit.
-_DEFAULT_BULK_BYTES, _MIN_BULK_BYTES = 512 * 1024 * 1024, 1024 * 1024
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
 
@@ -61,9 +58,10 @@ class RelayedTransport:
         self._servers = client if isinstance(client, Server | Cluster) else Server(client)
         self._prefix = prefix
         self._wait = wait or Wait()
+        self.leases = Leases(self._script)
+        self._pieces = PiecePublisher(lambda stream, arguments: self._script(self._PUBLISH, [(stream, arguments)])[0])
         self.backfills = BackfillChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
-        self._bulk_limit = _MIN_BULK_BYTES  # the largest size known to be accepted
 
     @classmethod
     def from_url(
@@ -96,61 +94,36 @@ class RelayedTransport:
 
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:
         payloads = [packed(part.runs) for part in parts]
-        largest = max(map(len, payloads), default=0)
-        if largest > self._bulk_limit:
-            self._bulk_limit = self._query_bulk_limit()
-        limit = self._bulk_limit
-        if largest > limit:
-            fit = [len(payload) <= limit for payload in payloads]
-            results = iter(self.publish(list(compress(parts, fit))))
-            return [
-                next(results) if fits else _too_large(part, len(payload), limit)
-                for part, payload, fits in zip(parts, payloads, fit, strict=True)
-            ]
+        size = sum(map(len, payloads))
+        results: dict[int, Result] = {}
+        if size <= self._pieces.limit:
+            try:
+                found = self._publish_whole(parts, payloads)
+            except TransportUnavailable as error:
+                if size <= SMALL_BYTES or isinstance(error, NotYetSafe) or not may_be_too_large(error):
+                    raise
+            else:
+                suspects = {part.stream for part, result in zip(parts, found, strict=True) if may_be_too_large(result)}
+                if size <= SMALL_BYTES or not suspects:
+                    return found
+                results = {
+                    number: result
+                    for number, (part, result) in enumerate(zip(parts, found, strict=True))
+                    if part.stream not in suspects or result == part.marker
+                }
+        found = [results[n] if n in results else self._pieces.publish(part) for n, part in enumerate(parts)]
+        self._await_durability([part.stream for part, got in zip(parts, found, strict=True) if got == part.marker])
+        return found
+
+    def _publish_whole(self, parts: Sequence[Part], payloads: Sequence[bytes]) -> list[Result]:
+        """Publish all parts and wait for their durability in one round trip."""
         waits = wait_commands(self._wait)
-        self._bulk_limit = _MIN_BULK_BYTES  # if the call raises, the server or its limit may have changed
-        replies = self._script(
-            self._PUBLISH,
-            [
-                (
-                    part.stream,
-                    (
-                        part.expected or "",
-                        part.marker,
-                        part.lanes,
-                        payload,
-                        part.keep_seconds,
-                        _mode(part),
-                        part.outbox,
-                    ),
-                )
-                for part, payload in zip(parts, payloads, strict=True)
-            ],
-            waits,
-        )
+        calls = [(part.stream, script_arguments(part, payload)) for part, payload in zip(parts, payloads, strict=True)]
+        replies = self._script(self._PUBLISH, calls, waits)
         found = [_marker(reply) for reply in replies[: len(parts)]]
-        if largest > _MIN_BULK_BYTES and any(isinstance(result, TransportError) for result in found):
-            limit = self._query_bulk_limit()  # it may have been lowered just now
-            found = [
-                _too_large(part, len(payload), limit)
-                if isinstance(result, TransportError) and len(payload) > limit
-                else result
-                for part, payload, result in zip(parts, payloads, found, strict=True)
-            ]
-        self._bulk_limit = limit
         if any(result == part.marker for part, result in zip(parts, found, strict=True)):
             self._check_durability(waits, replies[len(parts) :])
         return found
-
-    def _query_bulk_limit(self) -> int:
-        """Return the lowest proto-max-bulk-len that any node reports, or the Redis default if none does."""
-        limits: list[str] = []
-        for server in self._servers.nodes().values():
-            for _ in range(2):  # an oversized request may have closed the first connection
-                with suppress(TransportUnavailable):  # the next command to this node reports the error
-                    limits += parse_pairs(query_optional(server, b"CONFIG", b"GET", "proto-max-bulk-len")).values()
-                    break
-        return min(map(int, limits), default=_DEFAULT_BULK_BYTES)
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
         replies = self._pipeline([(stream, (b"HMGET", f"{self._key(stream)}:relay", "outbox")) for stream in streams])
@@ -169,7 +142,6 @@ class RelayedTransport:
 
     def confirm(self, streams: Sequence[str]) -> None:
         self._check_version()
-        waits = wait_commands(self._wait)
         if self._wait.aof != "no" and any(
             query_optional(server, b"COMMAND", b"INFO", "WAITAOF") == [None]
             for server in self._servers.nodes().values()
@@ -178,6 +150,11 @@ class RelayedTransport:
                 f"OUTBOX_WAIT_AOF: is {self._wait.aof}, but this server does not support WAITAOF; "
                 "use Redis 7.2 or newer, or Valkey"
             )
+        self._await_durability(streams)
+
+    def _await_durability(self, streams: Sequence[str]) -> None:
+        """Wait until all earlier writes to the servers of `streams` have the required durability."""
+        waits = wait_commands(self._wait)
         if not waits or not streams:
             return
         # WAIT and WAITAOF cover only writes up to the connection's last one, so nothing on a new connection. A dummy
@@ -300,23 +277,8 @@ class RelayedTransport:
         return self._servers.run(calls, then) if calls else []
 
 
-def _too_large(part: Part, size_bytes: int, limit: int) -> TooLarge:
-    ids = (event_id for run in part.runs for event_id in run.columns[list(run.names).index("id")])
-    sizes = [len(data) for run in part.runs for data in run.columns[0]]
-    largest, event_id = max(zip(sizes, ids, strict=True))
-    overhead = (size_bytes - sum(sizes)) / len(sizes)  # average non-payload bytes per event
-    remedy = f", or delete event {event_id} ({largest} bytes) from the outbox" if largest + overhead > limit else ""
-    return TooLarge(
-        f"a batch of {size_bytes} bytes exceeds the Redis limit ({limit}): raise its proto-max-bulk-len{remedy}"
-    )
-
-
 def _marker(reply: Any) -> Marker | TransportError | None:
     return reply if isinstance(reply, TransportError) else Marker.parse(reply.decode())
-
-
-def _mode(part: Part) -> str:
-    return "append" if part.append else "restart" if part.restart else ""
 
 
 def _argument(value: Any) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import redis
 from redis.client import NEVER_DECODE, PubSub
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import OutOfMemoryError, RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from outbox.errors import GroupLost, StreamUnusable, TransportError, TransportUnavailable
@@ -25,6 +25,8 @@ Command = tuple[Any, ...]
 Call = tuple[str, Command]
 #: SUBSCRIBE timeout. On a dead connection, a read can exceed its blocking time by this much.
 _SUBSCRIBE_SECONDS = 1.0
+#: Redis enlarges the query buffer of a connection for arguments above this size.
+_LARGE_BYTES = 32 * 1024
 #: Builds the read command for one key, or for several keys on the same server.
 ReadBuilder = Callable[[Sequence[str]], Command]
 
@@ -77,7 +79,15 @@ class Server:
         except RedisError as error:  # connection-level whatever its code, so not specific to a stream
             found = translated(error)
             raise TransportUnavailable(str(found), found.code) from error
+        if any(isinstance(reply, OutOfMemoryError) for reply in replies):
+            self._release_query_buffer(calls)
         return [translated(reply) if isinstance(reply, RedisError) else reply for reply in replies]
+
+    def _release_query_buffer(self, calls: Sequence[Call]) -> None:
+        """Disconnect after a large request. Its buffer counts as used memory for as long as the connection is busy."""
+        if any(isinstance(value, bytes) and len(value) > _LARGE_BYTES for _, command in calls for value in command):
+            with suppress(TypeError):  # an application's own pool may be unable to spare the connections in use
+                self._client.connection_pool.disconnect(inuse_connections=False)
 
     def read(
         self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float

@@ -13,6 +13,7 @@
 --            absent    entries-added minus length at that restart, plus entries trimmed by inspect.lua since
 --            replayed  time:count of appends since that restart (time of the first, in Unix microseconds);
 --                      lets a replay detect that its entries were lost
+--            partial   see pieces.lua
 --            outbox    the owning outbox; others must not publish (see Part.outbox in types.py)
 --            waited    dummy field written before a durability wait (see confirm in relayed.py)
 --

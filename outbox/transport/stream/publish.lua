@@ -1,7 +1,7 @@
 -- Publish one batch to one stream with a compare-and-set on the marker. An empty new marker only reads the current one;
 -- a batch without entries only updates it.
 --
--- KEYS     see marker.lua, which is prepended
+-- KEYS     see marker.lua, which is prepended with pieces.lua
 -- ARGV[1]  expected marker ('' for none)
 -- ARGV[2]  new marker ('' to read only)
 -- ARGV[3]  lane count
@@ -12,14 +12,16 @@
 --          'restart'  it does not, so the stream may contain duplicate batches
 --          'append'   the entries belong to no batch; the marker is unchanged and `replayed` is incremented
 -- ARGV[7]  publishing outbox or ''; becomes the owner if the stream has no owner or no marker
+-- ARGV[8…] see pieces.lua
 --
 -- Returns the resulting marker, '' for none. The batch is in the stream if it equals ARGV[2].
 --
--- All checks precede the first write, and errors such as OOM or READONLY occur at that write, so a batch is added
--- atomically. A crash can at worst leave entries without a marker, which are then republished.
+-- All checks precede the first write, and errors such as OOM or READONLY occur at that write, so a call is
+-- atomic. A crash can at worst leave entries without a marker, which are then republished.
 
 local current, stream = read_marker()
-if ARGV[2] == '' or current ~= ARGV[1] or (current == ARGV[2] and ARGV[6] == '') then return current end
+local rejected = rejection(current)
+if rejected then return rejected end
 
 if stream and stream['last-generated-id'] == '18446744073709551615-18446744073709551615' then
   return redis.error_reply('ERR an external client used the last possible id of this stream, so no entries can be '
@@ -28,15 +30,6 @@ end
 local owned = current ~= '' and call('HMGET', KEYS[2], 'outbox')[1]
 local last, added, length = nil, 0, 0
 if stream then last, added, length = stream['last-generated-id'], stream['entries-added'], stream['length'] end
-local replayed
-if ARGV[6] == 'append' then
-  local started, appends = string.match(call('HMGET', KEYS[2], 'replayed')[1] or '', '^(%d+):(%d+)$')
-  if not started then
-    local now = call('TIME')
-    started, appends = string.format('%d%06d', now[1], now[2]), 0
-  end
-  replayed = started .. ':' .. string.format('%d', appends + 1)
-end
 local entries, first = 0, nil
 for _, run in ipairs(cmsgpack.unpack(ARGV[4])) do
   local names, arguments, columns = run[1], {}, {}
@@ -51,13 +44,11 @@ end
 if not last then  -- empty batch: create an empty stream, because a marker is invalid without one
   last, added = call('XADD', KEYS[1], 'MAXLEN', '0', '*', 'lost', ''), 1
 end
-call('HSET', KEYS[2], 'batch', ARGV[2], 'last', last, 'added', string.format('%d', added + entries))
+call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', string.format('%d', added + entries))
 if first then call('HSET', KEYS[2], 'lanes', ARGV[3], 'keep', ARGV[5]) end
 if ARGV[7] ~= '' and not owned then call('HSET', KEYS[2], 'outbox', ARGV[7]) end
-if replayed then call('HSET', KEYS[2], 'replayed', replayed) end
 if ARGV[6] == 'restart' then
-  call('HDEL', KEYS[2], 'replayed')
   call('HSET', KEYS[2], 'absent', string.format('%d', added - length))
   if first then call('HSET', KEYS[2], 'since', first) end
 end
-return ARGV[2]
+return finish()

@@ -59,7 +59,7 @@ class StreamTransport(RelayedTransport):
     The socket timeout must exceed the longest blocking `read`.
     """
 
-    _PUBLISH = Script.of("stream/marker", "stream/publish")
+    _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():

@@ -21,6 +21,7 @@ from outbox.telemetry import EventsLost, Measurement
 from outbox.transport import Marker, Part, StreamTransport
 from tests.support.relay_groups import ManualGroup, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.restore import expire_lease
 from tests.support.waiting import eventually
 
 
@@ -33,6 +34,7 @@ def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
     drain(old)
     with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored:
         restored.restore(harness)
+        expire_lease(harness)
         ids = restored.write(3)
         drain(restored.relay())
         assert restored.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
@@ -96,6 +98,7 @@ def test_lost_events_are_reported_once_up_to_the_scan_limit(
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
+        expire_lease(harness)
         restored.write(2)
         relay = restored.relay(transport=Full.from_url(harness.redis_url, prefix=harness.prefix))
         for _ in range(2):
@@ -121,6 +124,7 @@ def test_only_events_missing_from_the_outbox_are_reported_lost(
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
+        expire_lease(harness)
         restored.write(id=uuid.UUID(ids[0]))
         drain(restored.relay(observer=seen.append))
     (logged,) = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
@@ -140,6 +144,7 @@ def test_slow_lost_event_scan_does_not_block_publishing(
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
+        expire_lease(harness)
         ids = restored.write(2) + restored.write(1, topic="other")
         relay, scans = restored.relay(), list[int]()
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from outbox.embedded import ValkeyServer
-from outbox.errors import StreamUnusable, TransportUnavailable
+from outbox.errors import StreamUnusable
 from outbox.telemetry import Measurement, StreamBehind, StreamFailed
 from outbox.transport import StreamTransport
 from tests.support.relay_groups import eager_relay
@@ -49,22 +49,14 @@ def test_oversized_event_does_not_block_other_streams(
         following = harness.write(topic="huge")
         drain(relay)
         assert [harness.ids(topic) for topic in ("before", "huge", "later")] == [others[0], [], others[2]]
-        assert all(value in caplog.text for value in (str(size), "proto-max-bulk-len", others[1][0]))
+        assert others[1][0] in caplog.text
+        assert relay._failures.codes == {"huge": "TooLarge"}
         harness.db.execute("DELETE FROM public.outbox WHERE event_id = %s", others[1])
         eventually(lambda: relay.run_once() and harness.ids("huge") == following)
-        caplog.clear()
         together = harness.write(3, topic="huge", payload="x" * (size * 3 // 5))
         drain(relay)
-        assert "proto-max-bulk-len" in caplog.text
-        assert not any(event_id in caplog.text for event_id in together), "no single event is too large"
-        harness.redis.config_set("proto-max-bulk-len", 2 * size)
-        eventually(lambda: relay.run_once() and harness.ids("huge") == following + together)
-        harness.redis.config_set("proto-max-bulk-len", size)  # the relay detects this at the next rejection
-        harness.write(3, topic="huge", payload="x" * (size // 2 - 100))
-        later = others[2] + harness.write(topic="later")
-        eventually(lambda: relay.run_once() and harness.ids("later") == later, ignoring=(TransportUnavailable,))
         assert harness.ids("huge") == following + together
-        eventually(lambda: relay.run_once() and relay._failures.codes == {"huge": "TooLarge"})
+        assert not relay._failures.codes
 
 
 def test_stream_failure_is_logged_once_per_error_code(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:

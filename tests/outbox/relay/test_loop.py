@@ -205,7 +205,7 @@ def test_relay_publishes_without_partition_privileges(
             GRANT SELECT ON public.outbox, public.outbox_default, public.outbox_schema_version TO {role};
             GRANT SELECT, INSERT ON public.outbox_batch, public.outbox_stream, public.outbox_epoch TO {role};
             GRANT SELECT, INSERT, UPDATE ON public.outbox_group TO {role};
-            GRANT SELECT, INSERT, UPDATE, DELETE ON public.outbox_pause TO {role}
+            GRANT SELECT, INSERT, UPDATE, DELETE ON public.outbox_pause, public.outbox_lease TO {role}
         """)
         harness.write(5)
         parts = urlsplit(harness.database_url)

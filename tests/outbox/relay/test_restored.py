@@ -21,7 +21,7 @@ import pytest
 from consumer.operations.reconcile import reconcile
 from outbox import Event, record
 from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
-from outbox.errors import StaleRelay
+from outbox.errors import RelayRefused, StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.store import Store
@@ -29,7 +29,7 @@ from outbox.telemetry import EventsLost
 from pytest_outbox import missing
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain, ledger, version_order
-from tests.support.restore import BINARIES, drained, every_version, once, records
+from tests.support.restore import BINARIES, drained, every_version, expire_lease, once, records
 from tests.support.standby import PRIMARY, base_backup, copied, folder, hold_back, promote
 from tests.support.waiting import eventually
 
@@ -466,6 +466,7 @@ def test_a_backup_is_restored_to_a_point_in_time(
         assert failover.extra(new) == set(lost)
         caplog.clear()
         newer = restored(again)
+        expire_lease(new)
         assert newer.outbox() == kept + unpublished
         last = newer.write(5)
         drained(relay)
@@ -504,6 +505,39 @@ def test_disk_snapshot_cannot_publish_until_new_epoch(failover: FailoverSetup) -
     assert failover.extra(chosen) == set(lost)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("promoted", [False, True])
+def test_base_backup_started_beside_production_is_refused(
+    failover: FailoverSetup,
+    own_postgres: Callable[..., PostgresServer],
+    monkeypatch: pytest.MonkeyPatch,
+    promoted: bool,
+) -> None:
+    monkeypatch.setattr("outbox.relay.succession.EXPIRY_SECONDS", 300)
+    old = failover.old
+    old.write(3)
+    drain(old.relay())
+    backup = base_backup(failover.primary, failover.binaries, "staging")
+    if not promoted:
+        (backup / "data" / "standby.signal").unlink()
+    server = own_postgres(data_dir=backup, binaries=failover.binaries)
+    if promoted:
+        promote(server)
+        old.db.execute("UPDATE public.outbox_lease SET stamp = stamp + 3600000")  # an hour passes
+    drain(old.relay())
+    staging = failover.harness(server.url)
+    staging.write(2)
+    with pytest.raises(RelayRefused):
+        staging.relay().run_once()
+    assert staging.one("SELECT max(epoch) FROM public.outbox_epoch") == 1
+    failover.primary.stop()
+    failover.primary.start()
+    restarted = failover.harness(failover.primary.url)
+    restarted.write(2)
+    drain(restarted.relay())
+    assert restarted.ids() == restarted.outbox()
+
+
 def test_acknowledgements_from_another_timeline_are_ignored(
     database_url: str, empty_database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -515,6 +549,7 @@ def test_acknowledgements_from_another_timeline_are_ignored(
         drain(old.relay(batch_rows=1))
         old.consume()
         new.restore(old)
+        expire_lease(old)
         ids = new.write(6)
         relay = new.relay(batch_rows=1, max_memory_share=0.5, trim_seconds=0.001, check_seconds=0.01)
         old.redis.config_set("maxmemory", 1_000_000)
@@ -552,6 +587,7 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
         subprocess.run([programs / "psql", "-qX", "-v", "ON_ERROR_STOP=1", new.url], check=True, input=dump)
         with RelayHarness(new.url, valkey.url) as after:
             assert after.one("SELECT max(xid) >= pg_snapshot_xmax(pg_current_snapshot()) FROM public.outbox")
+            expire_lease(before)
             after.write(5)  # the producers are up before the relay
             drain(after.relay(batch_rows=4))
             assert set(after.ids()) >= set(after.outbox())

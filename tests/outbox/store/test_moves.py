@@ -35,6 +35,11 @@ GAP = 1000
 pytestmark = pytest.mark.xdist_group("moves")  # start the two servers only once
 
 
+@pytest.fixture(autouse=True)
+def _no_wait_for_the_old_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.relay.succession.EXPIRY_SECONDS", 0)
+
+
 @pytest.fixture(scope="module")
 def binaries(request: pytest.FixtureRequest) -> Path:
     return BINARIES.get(getattr(request, "param", max(BINARIES, default=""))) or missing("no pg_basebackup here")

@@ -122,7 +122,7 @@ class World:
         self.disconnect()
         self._drop(f"{self._name}_{name}")
         self._clone(f"{self._name}_{name}", self._name)
-        keys = self.redis.keys()
+        keys = [key for key in self.redis.keys("*") if b"{:lease:" not in key]  # a clone is another database
         with self.redis.pipeline(transaction=False) as pipeline:
             for key in keys:
                 pipeline.dump(key)

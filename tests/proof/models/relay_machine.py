@@ -16,7 +16,7 @@ from outbox.envelope import ROW
 from outbox.errors import StaleRelay
 from outbox.operations import new_epoch
 from outbox.postgres import partition_log, partitions
-from outbox.relay import catch_up, context, failures, inspection, loop, publisher
+from outbox.relay import catch_up, context, failures, inspection, loop, publisher, succession
 from outbox.settings import RelaySettings
 from outbox.store import Store
 from outbox.transport import stream_of, streams_of, topic_of
@@ -60,7 +60,9 @@ class RelayMachine(FaultMachine):
         super().__init__()
         self.clock = Clock()
         modules = (scheduler, catch_up, context, failures, inspection, loop, publisher, partition_log, partitions)
-        self._patches = [mock.patch.object(module, "time", self.clock) for module in modules]
+        self._patches: list[Any] = [mock.patch.object(module, "time", self.clock) for module in modules]
+        # The lease expires by the Redis clock, which the model does not control.
+        self._patches.append(mock.patch.object(succession, "EXPIRY_SECONDS", 0))
         for patch in self._patches:
             patch.start()
         self.sandbox.begin()

@@ -1,0 +1,244 @@
+"""The publisher lease, which keeps relays on copies of the database away from Redis.
+
+The lease belongs to a database, and all its relays renew it: each writes a stamp to the database and then to Redis. A
+copy lacks the stamps written after it branched off. `outbox.relay.succession` decides whether another database may take
+over. A refusal is recorded in the refused database, so that it outlasts the relay and data loss in Redis.
+
+The lease only selects the database. Markers and epochs still order the batches, so a relay may publish between
+renewals.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from dataclasses import dataclass
+
+import psycopg
+
+from outbox.errors import AlreadySealed, RelayRefused, StaleRelay, StreamUnusable, TransportError
+from outbox.relay import succession
+from outbox.relay.context import RelayContext
+from outbox.relay.streams import check_marker_owners
+from outbox.relay.succession import Refusal
+from outbox.scheduler import Timer
+from outbox.settings import RelaySettings
+from outbox.settings.redis_url import RedisAddress
+from outbox.store import Connection, Store, is_readable, moves
+from outbox.store.leases import Database, LeaseRecord
+from outbox.text.formatting import one_line
+from outbox.transport import Marker, Transport
+from outbox.transport.redis.lease import Lease, Leases, leases_of
+
+_log = logging.getLogger("outbox.relay")
+
+#: Interval between renewals.
+RENEW_SECONDS = 1.0
+#: Retry interval when the role or the Redis user lacks the privileges for the lease.
+_DENIED_RETRY_SECONDS = 60.0
+#: Interval between repeated log records about one refusal.
+_REMIND_SECONDS = 30.0
+
+
+class PublisherLease:
+    """Acquires and renews the lease for a relay's database."""
+
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
+        self._leases = leases_of(context.transport)
+        self._target = _target(context.settings)
+        self._timer = Timer()
+        self._watch: tuple[bool, int] | None = None  # while refused: whether Redis has a lease, and since when
+        self._logged: tuple[Refusal | None, float] = (None, 0.0)
+        self._warned = False
+
+    def hold(self, connection: Connection, *, reloading: bool) -> None:
+        """Renew or acquire the lease if that is due. Must precede every other write of an iteration.
+
+        Args:
+            reloading: The database may have changed since the last call.
+
+        Raises:
+            StaleRelay: This database may not publish. See also the subclass `RelayRefused`.
+        """
+        if self._leases is None or not (reloading or self._timer.is_due()):
+            return
+        try:
+            self._hold(connection, self._leases)
+        except psycopg.errors.InsufficientPrivilege as error:
+            self._denied(error, "apply the output of `outbox roles` again")
+        except psycopg.errors.SerializationFailure as error:
+            raise AlreadySealed("another relay is renewing the lease") from error
+        except StreamUnusable as error:
+            if error.code != "NOPERM":
+                raise
+            self._denied(error, "apply the output of `outbox acl` again")
+        else:
+            self._timer.reset(RENEW_SECONDS)
+
+    def _hold(self, connection: Connection, leases: Leases) -> None:
+        watch, self._watch = self._watch, None  # any error interrupts the watch
+        here, outbox = self._store.leases.database(connection), self._store.epochs.identity(connection)
+        if here.read_only:
+            raise psycopg.errors.ReadOnlySqlTransaction("cannot publish from a read-only transaction")
+        try:
+            now, lease = leases.read(outbox)
+        except StreamUnusable as error:
+            self._context.transport.confirm([])  # names a server that is too old for the script
+            # In a cluster, the streams on other nodes stay available to the database that renewed last.
+            record = self._record(connection)
+            if error.code != "NOPERM" and record.refused_at is None and succession.continues(here, record):
+                return
+            raise
+        record = self._record(connection)
+        watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
+        if refusal := succession.judge(here, record, lease, now, watch[1]):
+            if record.refused_at is None or refusal.permanent != record.permanent:
+                self._store.leases.refuse(connection, here, self._target, record.refused_at or now, refusal.permanent)
+            self._watch = watch
+            self._log_refusal(refusal)
+            raise RelayRefused(str(refusal))
+        if lease is None or lease.instance != here.instance:
+            lease = self._acquire(connection, leases, outbox, here, record, lease, now)
+        stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))
+        if not leases.write(outbox, lease, _lease(here, lease.since, stamp)):
+            raise AlreadySealed("the lease changed during its renewal")
+
+    def _record(self, connection: Connection) -> LeaseRecord:
+        """Read the record. A refusal no longer applies once the relay is pointed at another Redis."""
+        record = self._store.leases.record(connection)
+        return record if record.refused_by == self._target else succession.without_refusal(record)
+
+    def _acquire(
+        self,
+        connection: Connection,
+        leases: Leases,
+        outbox: str,
+        here: Database,
+        record: LeaseRecord,
+        found: Lease | None,
+        now: int,
+    ) -> Lease:
+        """Take the lease in Redis first: a stamp in the database would claim a lease that it might never get."""
+        if record.instance != here.instance:
+            self._require_newest_epoch(connection, outbox, here)
+        if found is None:
+            lease = _lease(here, 0, 0)
+        elif restarted := (succession.continues(here, record) and record.stamp >= found.stamp):
+            lease = _lease(here, found.since, found.stamp)
+        else:
+            lease = _successor(here, found, now)
+        if not leases.write(outbox, found, lease):
+            raise AlreadySealed("another database took the lease first")
+        if found is not None and not restarted:
+            _log.warning(
+                "this database has taken over publishing from database %r, whose relays are now refused",
+                found.name,
+                extra={"action": "lease_acquired"},
+            )
+        return lease
+
+    def _require_newest_epoch(self, connection: Connection, outbox: str, here: Database) -> None:
+        """Raise `StaleRelay` if the streams would reject this database, which must then not displace the holder."""
+        store, transport = self._store, self._context.transport
+        epoch = store.epochs.current(connection)
+        if moves.locate(connection, store.schema).moved or here.timeline not in (0, store.epochs.began_on(connection)):
+            epoch += 1  # `EpochTracker.load` is about to open it
+        markers = transport.markers([head.stream for head in store.batches.heads(connection)])
+        for name, found in check_marker_owners(transport, outbox, markers).items():
+            if isinstance(found, Marker) and found.epoch > epoch:
+                raise StaleRelay(name, found.epoch, epoch)
+
+    def _log_refusal(self, refusal: Refusal) -> None:
+        if refusal == self._logged[0] and time.monotonic() < self._logged[1] + _REMIND_SECONDS:
+            return
+        self._logged = refusal, time.monotonic()
+        if refusal.reason == "waiting":
+            _log.warning("%s", refusal, extra={"action": "lease_waiting"})
+        else:
+            extra = {"action": "relay_refused", "reason": refusal.reason, "permanent": refusal.permanent}
+            _log.error("%s", refusal, extra=extra)
+
+    def _denied(self, error: Exception, remedy: str) -> None:
+        self._timer.reset(_DENIED_RETRY_SECONDS)
+        if not self._warned:
+            self._warned = True
+            _log.warning(
+                "cannot hold the publisher lease, so a relay on a copy of this database would not be refused; %s: %s",
+                remedy,
+                one_line(error),
+                extra={"action": "lease_denied"},
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A database's side of the lease, for read-only reports."""
+
+    outbox: str
+    here: Database
+    record: LeaseRecord
+
+    @classmethod
+    def read(cls, store: Store, connection: Connection) -> Candidate | None:
+        """Return None on a standby, or if the role cannot read ``outbox_lease``. Call outside a transaction."""
+        here = store.leases.database(connection)
+        if here.standby or not is_readable(connection, store.schema, "outbox_lease"):
+            return None
+        return cls(store.epochs.identity(connection), here, store.leases.record(connection))
+
+    def refusal(self, transport: Transport) -> str | None:
+        """Return why a relay on this database is or would be refused. None also if Redis cannot be queried."""
+        if (leases := leases_of(transport)) is None:
+            return None
+        try:
+            now, lease = leases.read(self.outbox)
+        except TransportError:
+            return None
+        refusal = succession.judge(self.here, self.record, lease, now, watched_since=now)
+        return str(refusal) if refusal else None
+
+
+def refusal_reason(store: Store, connection: Connection, transport: Transport) -> str | None:
+    """Return `Candidate.refusal` for the database behind the connection."""
+    candidate = Candidate.read(store, connection)
+    return candidate.refusal(transport) if candidate else None
+
+
+def seize(store: Store, connection: Connection, transport: Transport) -> None:
+    """Give the lease to this database, whoever holds it. Its next renewal clears a recorded refusal.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    if (leases := leases_of(transport)) is None:
+        return
+    here, outbox = store.leases.database(connection), store.epochs.identity(connection)
+    try:
+        while True:
+            now, found = leases.read(outbox)
+            if leases.write(outbox, found, _successor(here, found, now)):
+                return
+    except StreamUnusable as error:
+        if error.code != "NOPERM":  # relays without the permission publish without a lease
+            raise
+
+
+def _lease(here: Database, since: int, stamp: int) -> Lease:
+    return Lease(here.instance, here.origin, here.name, here.timeline, since, stamp)
+
+
+def _successor(here: Database, found: Lease | None, now: int) -> Lease:
+    """Return a lease that starts after every stamp of the previous holder, including one not yet sent to Redis."""
+    stamp = max(now, found.stamp if found else 0) + 2
+    return _lease(here, stamp, stamp)
+
+
+def _target(settings: RelaySettings) -> str:
+    """Return a digest of the Redis address and key prefix. It excludes credentials, which may be rotated."""
+    address = RedisAddress.parse(settings.redis_url.get_secret_value())
+    location = [address.options.get(name) for name in ("host", "port", "path", "db")]
+    described = repr((sorted(address.hosts), address.service, location, settings.key_prefix))
+    return hashlib.sha256(described.encode()).hexdigest()[:16]
