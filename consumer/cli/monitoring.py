@@ -27,7 +27,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty, print_failures
 from consumer.ledger import Ledger, Operations
-from consumer.ledger.inspection import gap_summaries, summarize_failures
+from consumer.ledger.inspection import failure_summaries, gap_summaries, summarize_failures
 from consumer.operations.doctor import examine
 from consumer.operations.filters import parse_selection
 from consumer.settings import ConsumerSettings
@@ -103,14 +103,13 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
             for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][label] += count
         gaps = gap_summaries(connection, operations.schema) or {}
-        consumers = [
-            ConsumerStatus(name, [], summarize_failures(connection, operations.schema, name), gaps=gaps.get(name, []))
-            for name in found
-        ]
+        failures = failure_summaries(connection, operations.schema) or {}
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
-    _print_problems(consumers)
+    _print_problems(
+        ConsumerStatus(name, [], failures.get(name, []), gaps=gaps.get(name, [])) for name in sorted({*failures, *gaps})
+    )
     for name, totals in found.items():
         typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead")
     if not found:

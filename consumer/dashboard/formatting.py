@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from datetime import UTC, datetime
 
@@ -16,6 +17,7 @@ def configure_templates(app: Flask) -> None:
     app.jinja_env.trim_blocks = app.jinja_env.lstrip_blocks = True
     app.jinja_env.finalize = _sanitize
     app.jinja_env.filters.update(
+        commands=_commands,
         count=_count,
         duration=_duration,
         lines=_lines,
@@ -39,6 +41,12 @@ def _verbatim(value: object) -> str:
 def _lines(text: str) -> str:
     """Sanitize text, preserving line breaks."""
     return Markup("\n").join(map(plain, text.split("\n")))
+
+
+def _commands(text: str) -> str:
+    """Sanitize text, and mark up the parts between backticks as code."""
+    parts = re.split(r"`([^`]+)`", plain(text))
+    return Markup().join(Markup("<code>{}</code>").format(part) if n % 2 else part for n, part in enumerate(parts))
 
 
 def _precise_time(instant: datetime) -> str:

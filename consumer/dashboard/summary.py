@@ -192,18 +192,18 @@ def _failures_stage(overview: Overview) -> Stage:
     return Stage("failures", totals.total(), "warning" if totals else "ok", caption)
 
 
-#: The detail page per finding code. Other findings link to the doctor page.
+#: The detail page per finding code. None if the overview has the details. Other findings link to the doctor page.
 DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
-    "group-behind": ("topics", "Topics"),
-    "consumer-absent": ("topics", "Topics"),
-    "consumer-stalled": ("topics", "Topics"),
-    "consumer-failing": ("topics", "Topics"),
-    "consumer-retrying": ("topics", "Topics"),
-    "consumer-paused": ("topics", "Topics"),
-    "events-parked": ("topics", "Topics"),
-    "topic-unknown": ("topics", "Topics"),
+    "topic-unknown": None,
+    "group-behind": None,
+    "consumer-absent": None,
+    "consumer-stalled": None,
+    "consumer-failing": None,
+    "consumer-retrying": None,
+    "consumer-paused": None,
+    "events-parked": None,
     "dead-letters": ("dead.consumers", "Dead letters"),
     "jobs-orphaned": ("jobs.overview", "Jobs"),
 }
@@ -217,5 +217,5 @@ def merge_problems(snapshot: StatusSnapshot | None, findings: Iterable[Finding])
     merged += [finding for finding in additional if finding.level == "error"]
     if codes := [finding.code for finding in additional if finding.level == "warning"]:
         message = "doctor reports 1 warning" if len(codes) == 1 else f"doctor reports {len(codes)} warnings"
-        merged.append(Finding("doctor", "warning", message, ", ".join(dict.fromkeys(codes))))
+        merged.append(Finding("doctor", "warning", message, "Checks: " + ", ".join(dict.fromkeys(codes))))
     return sorted(merged, key=lambda finding: finding.level != "error")

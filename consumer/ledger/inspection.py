@@ -9,7 +9,8 @@ import uuid
 from collections.abc import Iterable
 from typing import Any, LiteralString
 
-from psycopg import Connection, sql
+from psycopg import Connection, Cursor, sql
+from psycopg.rows import tuple_row
 
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
@@ -108,8 +109,9 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
         GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3
     """).format(waiting=sql.Identifier(schema, "message_failures"), dead=sql.Identifier(schema, "dead_letters"))
     parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS}
-    # Not prepared: a plan cached while the tables were empty would scan them.
-    return [FailureSummary(*row) for row in connection.execute(query, parameters, prepare=False)]
+    # A handler may have set a row factory. Not prepared: a plan cached while the tables were empty would scan them.
+    with Cursor(connection, row_factory=tuple_row) as cursor:
+        return [FailureSummary(*row) for row in cursor.execute(query, parameters, prepare=False)]
 
 
 def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:

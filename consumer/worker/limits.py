@@ -28,7 +28,7 @@ class FailureLimits:
         self._settings = context.settings
         self._observe = context.observe
         self._processor = processor
-        self._reporter = StatusReporter(context, processor.summarize_failures, processor.summarize_gaps)
+        self.reporter = StatusReporter(context, processor.summarize_failures, processor.summarize_gaps)
         self.timer = Timer()
         self._logged_at = float("-inf")
         self.too_many_dead = self.too_many_retries = False
@@ -47,7 +47,7 @@ class FailureLimits:
             self._log_status(before)
             self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
             reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
-            self._reporter.report(reason, failing=bool(dead or waiting))
+            self.reporter.report(reason, failing=bool(dead or waiting))
         return self.too_many_dead
 
     def _log_status(self, before: tuple[bool, bool]) -> None:

@@ -293,6 +293,8 @@ class Worker:
                 return Counter()
             self._held.fetched = self._fetcher.fetch()
             self._sizer.record_read(self._held.fetched)
+        else:  # one read can take minutes to process, and a worker that stops reporting appears stalled
+            self._fetcher.limits.reporter.refresh()
         if not self._held.fetched or self._stopping.is_set():
             return Counter()
         self._checkpointer.keepalive.start()

@@ -33,6 +33,10 @@ class StatusReporter:
         self._state: tuple[str | None, bool] = (None, False)
         self._denial_logged = False
 
+    def refresh(self) -> None:
+        """Write a report with the last pause state, if one is due. Raises like `report`."""
+        self.report(*self._state)
+
     def report(self, paused: str | None, failing: bool) -> None:
         """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
 

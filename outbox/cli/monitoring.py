@@ -21,6 +21,7 @@ from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.cli.status_text import QUEUE_COLUMNS, check_lines, problem_lines, queue_cells, status_lines, table_lines
 from outbox.doctor import TRANSACTION_SECONDS, Limits, examine
 from outbox.operations import rates as sampling
+from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
 from outbox.operations.problems import DEFAULT_THRESHOLDS, Thresholds, problems
 from outbox.transport.reports import SUMMARY_ROWS
 
@@ -69,7 +70,10 @@ def status(
 
     Example: as a monitoring probe: outbox status --check
     """
-    found = operations.detailed_overview(relay_settings(schema), consumer_schema_name())
+    settings = relay_settings(schema)
+    # A probe waits as long as the relay does, so that one slow reply is not reported as an outage.
+    redis_seconds = settings.redis_timeout_seconds if check else REDIS_TIMEOUT_SECONDS
+    found = operations.detailed_overview(settings, consumer_schema_name(), redis_seconds)
     current = problems(found, Thresholds(max_age, max_failing))
     if as_json:
         typer.echo(json.dumps(asdict(found.status) | {"problems": [asdict(each) for each in current]}, indent=2))

@@ -10,6 +10,7 @@ from outbox.doctor import Finding
 from outbox.envelope import QUEUE_PREFIX, Priority
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
+from outbox.transport import QueueState
 
 
 def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
@@ -44,10 +45,9 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
         yield ""
         yield from _stream_lines(stream, found.redis_error)
         if queue := queues.get(stream.stream):
-            yield "  jobs: " + ", ".join(
-                f"{queue.counts[state]:,} {state}" for state in ("ready", "running", "delayed")
-            )
-        yield from map(_group_line, stream.groups)
+            yield from _queue_lines(queue, stream.groups)
+        else:
+            yield from map(_group_line, stream.groups)
     for topic in found.unknown_topics:
         yield ""
         yield f"stream {plain(topic)}  nothing recorded yet"
@@ -80,19 +80,32 @@ def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> I
         yield "  no consumer has read this stream"
 
 
+def _queue_lines(queue: QueueState, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:
+    """Describe jobs by state. A count of unacknowledged events would include jobs that finished after a delayed one."""
+    counts, orphaned = queue.counts, f" ({queue.orphaned:,} orphaned)" if queue.orphaned else ""
+    yield (
+        f"  jobs: {counts['ready']:,} ready{_oldest(queue.oldest_ready_seconds)}, {counts['running']:,} running"
+        f"{orphaned}, {counts['delayed']:,} delayed"
+    )
+    for group in groups:
+        progress = f"finished up to batch {group.acked_batch}"
+        yield f"  group {plain(group.name)}: {progress}{_failure_counts(group)}{_presence(group)}"
+
+
+def _presence(group: operations.GroupStatus) -> str:
+    if group.there is False:
+        return "  NOT IN REDIS"
+    return "" if group.idle_seconds is None else f"  last seen {_seconds(group.idle_seconds)} ago"
+
+
 def _group_line(group: operations.GroupStatus) -> str:
     name = group.name if group.name.isprintable() else repr(group.name)
     undelivered = "?" if group.undelivered is None else f"{group.undelivered:,}"
     pending = "?" if group.there is None else f"{group.pending:,}"
     since = _oldest(group.unacknowledged_seconds) if group.unacknowledged else ""
-    orphaned = f", {group.orphaned:,} of them orphaned" if group.orphaned else ""
-    if group.there is False:
-        presence = "  NOT IN REDIS"
-    else:
-        presence = "" if group.idle_seconds is None else f"  last seen {_seconds(group.idle_seconds)} ago"
     return (
         f"  group {name}: {group.unacknowledged:,} not acknowledged{since}, {undelivered} undelivered, {pending} "
-        f"pending{_oldest(group.oldest_pending_seconds)}{orphaned}{_failure_counts(group)}{presence}"
+        f"pending{_oldest(group.oldest_pending_seconds)}{_failure_counts(group)}{_presence(group)}"
     )
 
 

@@ -153,10 +153,10 @@ _QUEUE_COLUMNS = {
     "ready": 9,
     "oldest": 7,
     "running": 5,
-    "delayed": 3,
-    "orphaned": 4,
-    "waiting": 1,
-    "dead": 2,
+    "delayed": 2,
+    "orphaned": 1,
+    "waiting": 4,
+    "dead": 3,
 }
 
 

@@ -86,14 +86,19 @@ def overview(
         return Overview(found, _queues(transport, found), failures, sizes, oldest, sealed)
 
 
-def detailed_overview(settings: RelaySettings, consumer_schema: str = "public") -> Overview:
+def detailed_overview(
+    settings: RelaySettings, consumer_schema: str = "public", redis_seconds: float = REDIS_TIMEOUT_SECONDS
+) -> Overview:
     """Return `status` with the other inputs of `outbox.operations.problems`. Omits table sizes, which need locks.
+
+    Args:
+        redis_seconds: Timeout after which Redis is reported as unavailable.
 
     Raises:
         SchemaError, psycopg.Error: See `status`.
     """
     seconds = DATABASE_TIMEOUT_SECONDS
-    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
+    with opened(settings, redis_seconds, seconds) as (store, connection, transport):
         found, known = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
         with connections.response_timeout(connection, seconds):
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)

@@ -59,7 +59,8 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
     retrying, parked, dead = (
         [each for each in consumer.failures if each.state == state] for state in ("retrying", "parked", "dead")
     )
-    show_waiting, show_dead = f"See the errors: consumer waiting {name}", f"See the errors: consumer dead list {name}"
+    show_waiting = f"To see the errors, run `consumer waiting {name}`."
+    show_dead = f"To see the errors, run `consumer dead list {name}`."
     if retrying:
         what = _describe(retrying, noun, " awaiting retry")
         if _total(retrying) >= thresholds.max_failing or _oldest(retrying) > thresholds.max_age_seconds:
@@ -71,7 +72,7 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
     if dead:
         what = _describe(dead, "dead letter")
         if sum(each.recent for each in dead) >= thresholds.max_failing:
-            yield error("consumer-failing", f"consumer {name} is failing with {_causes(dead)}: {what}", show_dead)
+            yield error("dead-letters", f"consumer {name} is failing with {_causes(dead)}: {what}", show_dead)
         else:
             yield warning("dead-letters", f"consumer {name} has {what}: {_causes(dead)}", show_dead)
     if _is_paused(consumer):
@@ -82,7 +83,7 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
         yield warning(
             "events-parked",
             f"consumer {name} has {_describe(parked, f'parked {noun}')}: {_causes(parked)}",
-            f"They wait for a handler (no_handler) or an earlier version (gap). List them: consumer waiting {name}",
+            f"They wait for a handler (no_handler) or an earlier version (gap). Run `consumer waiting {name}`.",
         )
     yield from map(gap_problem, consumer.gaps)
 
@@ -145,7 +146,7 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
     if found.status.redis_error:
         yield error(
             "redis-unavailable",
-            f"Redis is unavailable: {found.status.redis_error.removeprefix('Redis: ')}",
+            f"Redis is unavailable: {found.status.redis_error.removeprefix('Redis: ').rstrip('.')}",
             "Events remain in the outbox. Check that Redis is running and REDIS_URL is correct.",
         )
 
@@ -254,7 +255,7 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
             continue
         queue = is_queue(backlog.stream)
         what = (
-            f"{format_count(backlog.count, 'job' if queue else 'event')} waiting in "
+            f"{format_count(backlog.count, 'unprocessed job' if queue else 'unprocessed event')} in "
             f"{_source(backlog.stream) if queue else f'stream {backlog.stream}'}, "
             f"oldest {format_duration(backlog.seconds)}"
         )
@@ -306,7 +307,7 @@ def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
         yield warning(
             "oldest-transaction",
             f"a transaction has been open for {format_duration(found.oldest_transaction_seconds)}",
-            "Identify it: outbox doctor",
+            "To identify it, run `outbox doctor`.",
         )
 
 

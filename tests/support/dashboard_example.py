@@ -19,6 +19,7 @@ from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import Newest, Trace
 from outbox.store import OutboxRow, SealedBatch
 from outbox.transport import QueueState
+from outbox.transport.reports import ConsumerStatus, FailureSummary
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
 EVENT = uuid.UUID("019ceca1-9d3c-7c21-8a40-5f1b2c3d4e5f")
@@ -32,7 +33,7 @@ def group(name: str, unacknowledged: int, age: float | None, *, dead: int = 0, w
         name,
         unacknowledged,
         age,
-        unacknowledged,
+        max(0, unacknowledged - 500),
         min(unacknowledged, 500),
         age,
         BATCH,
@@ -58,18 +59,31 @@ def status() -> Status:
         dict(UNSEALED),
         [
             stream("customers", 1_204, group("wallet", 6, 0.1), group("search-index", 0, None)),
-            stream("invoices", 312, group("accounting-of-the-eastern-region", 0, None, waiting=2)),
-            stream("payments", 18_650, group("wallet", 46, 0.1, dead=14, waiting=3), group("reports", 12_480, 264.0)),
+            stream("invoices", 312, group("accounting-of-the-eastern-region", 0, None)),
+            stream("payments", 18_650, group("wallet", 46, 0.1, dead=14, waiting=52), group("reports", 12_480, 264.0)),
         ],
         [],
+        consumers=[
+            ConsumerStatus("reports", ["payments"], reported_seconds=1),
+            ConsumerStatus(
+                "wallet",
+                ["customers", "payments"],
+                [
+                    FailureSummary("payments", "retrying", "ConnectionRefusedError", 52, 95),
+                    FailureSummary("payments", "dead", "InsufficientFunds", 7, 1260),
+                    FailureSummary("payments", "dead", "Reject", 4, 1140),
+                    FailureSummary("payments", "dead", "ReadTimeout", 3, 1020),
+                ],
+            ),
+        ],
     )
 
 
 def queues() -> list[QueueStatus]:
-    due = NOON + timedelta(hours=6)
+    due = datetime.now(UTC) + timedelta(hours=6)
     return [
         QueueStatus(
-            "mail", "mailer", True, {"high": 2, "normal": 31, "low": 0}, 1.4, 120, due, 8, 0, 1, 0, {"completed": 1000}
+            "mail", "mailer", True, {"high": 2, "normal": 31, "low": 0}, 1.4, 120, due, 8, 0, 0, 0, {"completed": 1000}
         ),
         QueueStatus(
             "receipts",
@@ -148,9 +162,7 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
         )
         for queue in queues()
     ]
-    failures = FailureCounts(
-        {}, {("payments", "wallet"): 14}, {("payments", "wallet"): 3, ("invoices", "accounting"): 2}
-    )
+    failures = FailureCounts({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 52})
     rates = Rates(412, 409, {("payments", "wallet"): 371, ("payments", "reports"): 190, ("customers", "wallet"): 38})
     return StatusSnapshot(time.monotonic(), Overview(status(), waiting, failures, {}, 0.2), rates)
 
@@ -168,7 +180,7 @@ def history() -> History:
             "batches": 0,
             "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
             "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave,
-            "failures": 19 - 8 * (n < 40) - 5 * (n < 75),
+            "failures": 14 + max(0, n - 98) * 52 / 19,
         }
         samples.add(numbers, now - 5 * (118 - n))
     return samples

@@ -8,9 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from consumer.dashboard.sources import Sources
+from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
 from outbox.operations.rates import StatusSnapshot
 from tests.support.dashboard import (
+    UNSAFE_TEXT,
     client,
     empty_trace,
     events_by_key,
@@ -26,6 +28,12 @@ def test_untrusted_text_is_escaped() -> None:
         assert "&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;\\u202e\\x1b[31m" in page
         assert "<script>" not in page
         assert "\u202e" not in page
+
+
+def test_commands_in_remedies_are_marked_up_and_escaped() -> None:
+    findings = [Finding("x", "error", "problem", f"Run `{UNSAFE_TEXT}` <b>")]
+    page = log_in(client(sources=Sources(snapshot, list, lambda: findings, empty_trace, events_by_key))).get("/doctor")
+    assert "<code>&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;\\u202e\\x1b[31m</code> &lt;b&gt;" in page.text
 
 
 def test_pages_report_unavailable_servers_without_blocking() -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 import redis
+from psycopg.rows import dict_row
 from typer.testing import CliRunner, Result
 
 from consumer import Consumer, Reject
@@ -93,8 +94,15 @@ def age_batches(harness: RelayHarness) -> None:
     )
 
 
-@pytest.mark.parametrize("own_database", [False, True])
-@pytest.mark.parametrize("jobs", [False, True])
+@pytest.mark.parametrize(
+    ("jobs", "own_database"),
+    [
+        (False, False),
+        (True, True),
+        pytest.param(True, False, marks=pytest.mark.long),
+        pytest.param(False, True, marks=pytest.mark.long),
+    ],
+)
 def test_failing_consumer_comes_first_everywhere(
     harness: RelayHarness, start_worker: StartWorker, request: pytest.FixtureRequest, jobs: bool, own_database: bool
 ) -> None:
@@ -143,7 +151,7 @@ def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarne
     harness.write(12)
     drain(harness.relay())
     worker = start_worker(wallet(Reject("no")), dead_letter_limit=12)
-    expected = {"consumer-failing": "error", "consumer-paused": "error"}
+    expected = {"dead-letters": "error", "consumer-paused": "error"}
     eventually(lambda: worker.run_once() is not None and levels(current(harness)) == expected)
     harness.db.execute("UPDATE public.dead_letters SET created_at = now() - interval '1 hour'")
     start_worker(wallet(), dead_letter_limit=12)
@@ -205,6 +213,26 @@ def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: Re
         f"{harness.redis.time()[0]} " + json.dumps({"topics": [TOPIC], "failures": [], "paused": None}),
     )
     assert levels(current(harness)) == {"group-behind": "warning"}
+
+
+def test_worker_reports_between_groups_of_one_read(
+    harness: RelayHarness, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.worker.status_report._REPORT_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per group
+    consumer = Consumer("wallet", topics=[TOPIC])
+
+    @consumer.on("credited", raw=True)
+    def credit(event: Any, connection: Any) -> None:
+        connection.row_factory = dict_row
+        raise TimeoutError
+
+    harness.write(5)
+    drain(harness.relay())
+    worker = start_worker(consumer)
+    assert worker.run_once().total() == 1
+    report = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").partition(b" ")[2]
+    assert [(each["cause"], each["count"]) for each in json.loads(report)["failures"]] == [("TimeoutError", 1)]
 
 
 def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
