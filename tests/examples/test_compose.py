@@ -25,6 +25,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 
 IMAGE = "outbox-consumer:test"
+#: Each check starts a process or opens a connection, so poll rarely.
+wait_for = partial(eventually, timeout_seconds=180, poll_seconds=0.5)
 
 pytestmark = [
     pytest.mark.docker,
@@ -77,6 +79,7 @@ class Project:
         self.name = f"outboxtest{secrets.token_hex(4)}"
         self.password = f"p:@/{secrets.token_urlsafe(8)}"  # characters that need escaping in a URL
         self.postgres_port, self.valkey_port = free_ports(2)
+        self._container_ids: dict[str, str] = {}
         self.env = os.environ | {
             "OUTBOX_IMAGE": IMAGE,
             "POSTGRES_PASSWORD": self.password,
@@ -89,16 +92,25 @@ class Project:
 
     def container(self, service: str) -> dict[str, Any]:
         """Return the `docker inspect` data of a service's container."""
-        name = self.compose("ps", "-a", "-q", service).strip()
-        (details,) = json.loads(run("docker", "inspect", name))
+        (details,) = json.loads(run("docker", "inspect", self._container_id(service)))
         return details
+
+    def execute(self, service: str, *command: str) -> str:
+        """Run a command in a service's container and return its output."""
+        return run("docker", "exec", self._container_id(service), *command)
+
+    def _container_id(self, service: str) -> str:
+        """Restarts keep the ID, and Compose is slow to start, so ask it only once."""
+        if service not in self._container_ids:
+            self._container_ids[service] = self.compose("ps", "-a", "-q", service).strip()
+        return self._container_ids[service]
 
     def healthy(self, *services: str) -> bool:
         return all(self.container(service)["State"]["Health"]["Status"] == "healthy" for service in services)
 
     def wait_healthy(self, *services: str) -> None:
         try:
-            eventually(partial(self.healthy, *services), 180, f"{services} healthy")
+            wait_for(partial(self.healthy, *services), message=f"{services} healthy")
         except AssertionError as error:
             error.add_note(self.logs())
             raise
@@ -151,7 +163,7 @@ def outcome(project: Project, event: Event) -> str | None:
 
 def assert_applied(project: Project, event: Event) -> None:
     try:
-        assert eventually(partial(outcome, project, event), message="the event's row in the ledger") == "applied"
+        assert wait_for(partial(outcome, project, event), message="the event's row in the ledger") == "applied"
     except AssertionError as error:
         error.add_note(project.logs())
         raise
@@ -175,7 +187,7 @@ def test_killed_relay_is_restarted(project: Project) -> None:
         capture_output=True,
         timeout=60,
     )
-    eventually(lambda: project.container("relay")["RestartCount"] > restarts, message="the relay restarts")
+    wait_for(lambda: project.container("relay")["RestartCount"] > restarts, message="the relay restarts")
 
     assert_applied(project, payment(project))
     project.wait_healthy("relay", "consumer")
@@ -184,10 +196,10 @@ def test_killed_relay_is_restarted(project: Project) -> None:
 def test_stalled_relay_is_unhealthy(project: Project) -> None:
     project.wait_healthy("relay")
     _, *check = project.container("relay")["Config"]["Healthcheck"]["Test"]
-    inside = partial(project.compose, "exec", "-T", "relay")
+    inside = partial(project.execute, "relay")
     inside(*check)
     inside("sh", "-c", 'kill -STOP -1; ! "$@"; failed=$?; kill -CONT -1; exit $failed', "sh", *check)
-    eventually(lambda: inside(*check) == "")
+    wait_for(lambda: inside(*check) == "")
 
 
 def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: Project) -> None:
@@ -196,9 +208,7 @@ def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: 
     before = [project.container(service)["State"]["StartedAt"] for service in workers]
     project.compose("stop", "valkey")
     try:
-        eventually(
-            lambda: all(project.container(each)["State"]["Health"]["Status"] == "unhealthy" for each in workers), 180
-        )
+        wait_for(lambda: all(project.container(each)["State"]["Health"]["Status"] == "unhealthy" for each in workers))
     finally:
         project.compose("start", "valkey")
     project.wait_healthy(*workers)
@@ -227,7 +237,7 @@ def test_workers_run_without_privileges(project: Project, service: str) -> None:
 @pytest.mark.parametrize("service", ["relay", "consumer"])
 def test_worker_has_no_capabilities_and_can_write_only_to_tmp(project: Project, service: str) -> None:
     """Check the effective privileges inside the container."""
-    inside = partial(project.compose, "exec", "-T", service, "sh", "-c")
+    inside = partial(project.execute, service, "sh", "-c")
     state = dict(line.split(":", 1) for line in inside("cat /proc/1/status /proc/self/status").splitlines())
     assert set(state["Uid"].split()) == {"10001"}
     assert {int(state[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")} == {0}
@@ -239,8 +249,8 @@ def test_worker_has_no_capabilities_and_can_write_only_to_tmp(project: Project, 
 
 def test_image_contains_monitoring_extras_and_examples(project: Project) -> None:
     modules = "prometheus_client, opentelemetry.trace, flask, flask_wtf, waitress"
-    project.compose("exec", "-T", "relay", "python", "-c", f"import {modules}")
-    listed = project.compose("exec", "-T", "relay", "find", "/app", "-maxdepth", "1").split()
+    project.execute("relay", "python", "-c", f"import {modules}")
+    listed = project.execute("relay", "find", "/app", "-maxdepth", "1").split()
     assert listed == ["/app", "/app/examples"]
 
 
@@ -257,7 +267,7 @@ def test_relay_reads_urls_from_secret_files(project: Project, tmp_path: Path) ->
     second = partial(project.compose, "-f", str(ROOT / "compose.yaml"), "-f", str(file))
     second("up", "-d", "--no-build", "--no-deps", "second-relay")
     try:
-        eventually(lambda: relays(project) == 2, message="two relays are connected")
+        wait_for(lambda: relays(project) == 2, message="two relays are connected")
         details = json.loads(run("docker", "inspect", second("ps", "-q", "second-relay").strip()))
         assert quote(project.password, safe="") not in json.dumps(details)
     finally:

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 import psycopg
 
 _T = TypeVar("_T")
-_POLL_SECONDS = 0.02
 
 
 def eventually(
@@ -19,11 +18,13 @@ def eventually(
     message: str = "",
     *,
     ignoring: tuple[type[Exception], ...] = (),
+    poll_seconds: float = 0.02,
 ) -> _T:
     """Call `condition` until its value is true, and return that value.
 
     Args:
         ignoring: errors that count as "not yet", such as those of a restarting server.
+        poll_seconds: the pause between calls. Increase it for an expensive condition.
 
     Raises:
         AssertionError: it was not true in time; shows the last value, or the last error.
@@ -42,7 +43,7 @@ def eventually(
         if expired:
             name = message or getattr(condition, "__name__", "the condition")
             raise AssertionError(f"not within {timeout_seconds} s: {name}; last seen: {last}") from error
-        time.sleep(_POLL_SECONDS)
+        time.sleep(poll_seconds)
 
 
 def flush_statistics(connection: psycopg.Connection[Any]) -> None:
