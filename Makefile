@@ -31,10 +31,10 @@ failures: $(READY)  ## compare a naive implementation with this one in classic f
 # Without cached bytecode, every worker and subprocess compiles its imports again.
 test test-long: export PYTHONDONTWRITEBYTECODE =
 
-test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (4 minutes)
+test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 5 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (7 minutes)
+test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (about 15 minutes)
 	@$(BIN)/python -m pytest -m 'long and not matrix' $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers
