@@ -21,7 +21,8 @@ from datetime import datetime
 from itertools import islice
 
 from outbox.envelope import is_queue, wire
-from outbox.errors import SettingsError, StreamUnusable, TooLarge, TransportError
+from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
+from outbox.relay.lease import refusal_reason
 from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
@@ -105,6 +106,7 @@ def replay(
 
     Raises:
         SettingsError: The consumer name or batch range is invalid.
+        RelayRefused: Another copy of this database publishes to the same Redis.
         StreamUnusable: A stream cannot be used.
         psycopg.Error: PostgreSQL is unavailable.
     """
@@ -207,6 +209,8 @@ class _ReplayPublisher:
     ) -> None:
         if consumer is not None:
             check_consumer(consumer)
+        if reason := refusal_reason(store, connection, transport):
+            raise RelayRefused(reason)
         self._store, self._connection, self._transport, self._settings = store, connection, transport, settings
         self._consumer, self._rate, self._stopping = consumer, events_per_second, stopping
         self._name, self._outbox = _random(), store.epochs.identity(connection)
@@ -283,9 +287,6 @@ class _ReplayPublisher:
             runs = wire(rows, marker.label if marker.seq else None) if dedicated or found else []
             part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
             (reply,) = self._transport.publish([part])
-            if isinstance(reply, TooLarge) and len(rows) > 1:
-                middle = len(rows) // 2
-                return self._append(stream, rows[:middle]) and self._append(stream, rows[middle:])
             if isinstance(reply, TransportError):
                 raise reply
             if reply == marker and runs:

@@ -11,7 +11,7 @@ import secrets
 import time
 
 from outbox.envelope import wire
-from outbox.errors import StreamUnusable, TooLarge, TransportError
+from outbox.errors import StreamUnusable, TransportError
 from outbox.relay.backfill_range import BackfillRange
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
@@ -136,9 +136,6 @@ class BackfillServer:
         lanes = settings.lanes.get(topic_of(target), 1)
         part = Part(target, found, marker, wire(rows, marker.label), lanes, settings.retention_seconds)
         (reply,) = self._context.transport.publish([part])
-        if isinstance(reply, TooLarge) and len(rows) > 1:
-            middle = len(rows) // 2
-            return self._append(target, self._append(target, found, rows[:middle], restart), rows[middle:], False)
         if isinstance(reply, TransportError):
             raise reply
         if reply != marker:

@@ -16,6 +16,7 @@ from outbox.relay import Relay, succession
 from outbox.telemetry import Measurement, RoundFailed
 from outbox.transport.redis.acl import users
 from tests.support.relay_harness import RelayHarness, drain
+from tests.support.replays import run_replay
 from tests.support.restore import records
 from tests.support.waiting import eventually
 
@@ -90,6 +91,12 @@ def test_status_and_doctor_report_only_the_copy(harness: RelayHarness, copy: Rel
     for database, refused in ((harness, False), (copy, True)):
         assert bool(operations.status(database.settings()).stale) == refused
         assert ("stale-relay" in {found.code for found in doctor.examine(database.settings())}) == refused
+
+
+def test_replay_from_a_copy_is_refused(harness: RelayHarness, copy: RelayHarness) -> None:
+    with pytest.raises(RelayRefused):
+        run_replay(copy)
+    assert harness.length() == 2
 
 
 def test_short_overlap_ends_when_the_old_relay_stops(

@@ -13,9 +13,10 @@ EQUIVALENT = Path(__file__).parent / "equivalent.txt"
 #: Correctness-critical modules by directory, most important first.
 _SOURCES = {
     "outbox/transport/stream/{}.lua": "publish marker inspect hold forget find",
+    "outbox/transport/redis/{}.lua": "pieces lease",
     "outbox/relay/{}.py": (
         "loop sealer publisher epochs catch_up context streams backpressure failures inspection lost_events "
-        "maintenance retention trimming"
+        "maintenance retention trimming lease succession"
     ),
     "outbox/store/{}.py": "windows batches epochs events groups inserts moves pauses retention statements status",
     "consumer/ledger/{}.py": (
