@@ -46,7 +46,7 @@ class ConsumerSettings(Settings):
     # --- Reading
 
     #: Maximum deliveries per read of each stream, per acknowledgement and per `on_batch` call. The worker takes fewer
-    #: to stay within about 16 MiB and half a second of handler time (100 ms for jobs). Default 2000.
+    #: to stay within about 4 MiB and half a second of handler time (100 ms for jobs). Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
     #: Whether every commit waits for the disk. Otherwise events that are read together share a flush before they are
     #: acknowledged, and a PostgreSQL crash can undo and repeat about 50 ms of handler calls. Each event takes effect

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter, deque
+from operator import attrgetter
 
 from consumer.worker.batch_size import GROUP_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
@@ -17,14 +19,13 @@ _log = logging.getLogger("consumer.worker")
 
 #: Prefetch only while processing a group larger than this.
 _PREFETCH_ABOVE = 100
-#: Maximum streams per read of a backlog. Each returns at least one entry, which may be a megabyte.
-_STREAMS_PER_READ = 32
-#: Entries decoded at a time, so that a prefetch does not keep the GIL from the worker for long.
-_DECODE_PAGE = 256
+#: Maximum entries in one reply, across all streams and regardless of recent sizes: each may be a megabyte. Measuring
+#: them in a script instead would quadruple the load on Redis.
+_PAGE = 96
 
 
 class DeliveryReader:
-    """Reads within a size limit, and prefetches while there is a backlog."""
+    """Reads in pages, and prefetches while there is a backlog."""
 
     def __init__(
         self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, held: HeldDeliveries
@@ -36,7 +37,7 @@ class DeliveryReader:
         self._sizer = sizer
         self._held = held
         self._has_backlog = False  # the last read returned the full count
-        self._next_stream = 0  # where a read that stopped at READ_BYTES resumes
+        self._next_stream = 0  # rotates, so that stopping at READ_BYTES starves no stream
 
     def read(self, wait: float) -> list[Delivery]:
         """Return prefetched or new deliveries, blocking for at most `wait` seconds."""
@@ -66,7 +67,7 @@ class DeliveryReader:
             and not self._consumer.has_queues
         ):
             streams, count = list(self._subscription.readable), self._sizer.count
-            self._held.prefetcher.begin(lambda: self._read_all(streams, count, 0))
+            self._held.prefetcher.begin(lambda: self._read_pages(streams, count, 0))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
         """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
@@ -76,34 +77,35 @@ class DeliveryReader:
                 streams.append(streams.pop(0))
                 if found := read(name, self._name, streams[-1:], self._sizer.count, 0):
                     return found
-        return self._read_all(streams, self._sizer.count, wait)
+        return self._read_pages(streams, self._sizer.count, wait)
 
-    def _read_all(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
+    def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
         """Read up to `count` deliveries per stream, and decode them if they fit in one group."""
-        found = self._read_in_turns(streams, count) if len(streams) > _STREAMS_PER_READ else []
-        if not found and (wait or len(streams) <= _STREAMS_PER_READ):
-            found = self._transport.read(self._consumer.name, self._name, streams, count, wait)
-        if bytes_of(found) <= GROUP_BYTES:
-            for start in range(0, len(found), _DECODE_PAGE):  # in a prefetch, while the worker waits for PostgreSQL
-                decode_ahead(found[start : start + _DECODE_PAGE])
-        return found
+        if len(streams) <= _PAGE:
+            return self._read_shared([streams], count, wait)
+        self._next_stream = (self._next_stream + _PAGE) % len(streams)
+        rotated = streams[self._next_stream :] + streams[: self._next_stream]
+        found = self._read_shared([rotated[at : at + _PAGE] for at in range(0, len(rotated), _PAGE)], count, 0)
+        return found if found or not wait else self._read_shared([streams], count, wait)
 
-    def _read_in_turns(self, streams: list[str], count: int) -> list[Delivery]:
-        """Read a few streams at a time without blocking, stopping after READ_BYTES."""
+    def _read_shared(self, stream_sets: list[list[str]], count: int, wait: float) -> list[Delivery]:
+        """Read one page for each set of streams, then pages of each stream that filled its share, up to READ_BYTES."""
         found, size = list[Delivery](), 0
-        first = self._next_stream % len(streams)
-        rotated = streams[first:] + streams[:first]
-        for start in range(0, len(rotated), _STREAMS_PER_READ):
-            some = rotated[start : start + _STREAMS_PER_READ]
+        reads = deque((streams, count) for streams in stream_sets)
+        while reads and size < READ_BYTES:
+            streams, left = reads.popleft()
+            share = min(left, max(1, _PAGE // max(1, len(streams))))
             try:
-                page = self._transport.read(self._consumer.name, self._name, some, count, 0)
+                page = self._transport.read(self._consumer.name, self._name, streams, share, wait)
             except (TransportError, GroupLost, StreamUnusable):
                 if not found:
                     raise
-                break  # keep the claimed deliveries; the next read starts here and handles the error
-            self._next_stream += len(some)
+                break  # keep the claimed deliveries; the next read handles the error
             found += page
-            size += bytes_of(page)
-            if size >= READ_BYTES:
-                break
+            size, wait = size + bytes_of(page), 0
+            if share < left and len(page) >= share:
+                counts = Counter(map(attrgetter("stream"), page))
+                reads.extend(([stream], left - share) for stream in streams if counts[stream] >= share)
+        if size <= GROUP_BYTES:
+            decode_ahead(found)  # in a prefetch, while the worker waits for PostgreSQL
         return found

@@ -119,7 +119,7 @@ class Transport(Protocol):
     ) -> list[Delivery]:
         """Read up to `count` undelivered entries per stream, blocking up to `block_seconds` for the first.
 
-        Like `claim`, it may stop early after `outbox.transport.types.READ_BYTES`.
+        Queues, and `claim`, may stop early after `outbox.transport.types.READ_BYTES`.
 
         Raises:
             GroupLost: The group or a stream no longer exists. Call `open`.

@@ -15,7 +15,7 @@ from outbox.envelope import Envelope, Run, decode, decode_uniform
 from outbox.errors import UndecodableEntry
 from outbox.transport.naming import topic_of
 
-#: Bytes of field values after which a read or claim stops. It may exceed this by 16 entries, or by one per stream.
+#: Bytes of field values after which a read or claim stops. The last page may exceed it.
 READ_BYTES: Final = 16 << 20
 
 

@@ -190,7 +190,7 @@ class Cluster:
             wait(started)
         while True:
             replies = self._collect(reader)
-            in_flight = [future for (owner, _), future in self._reads.items() if owner == reader]
+            in_flight = [future for key in keys if (future := self._reads.get((reader, key)))]
             if replies or self._failures or not in_flight or time.monotonic() >= deadline:
                 break
             wait(in_flight, max(0.0, deadline - time.monotonic()), FIRST_COMPLETED)

@@ -26,7 +26,7 @@ from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import query_optional, raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
-from outbox.transport.stream import lookup, reading
+from outbox.transport.stream import claiming, lookup
 from outbox.transport.stream.diagnostics import denied_probes, server_facts
 from outbox.transport.stream.probes import (
     CLUSTER_PROBES,
@@ -113,16 +113,13 @@ class StreamTransport(RelayedTransport):
     ) -> list[Delivery]:
         """In a cluster, entries that arrive late are buffered for the next call, or released by `close`."""
         block = (b"BLOCK", max(1, round(block_seconds * 1000))) if block_seconds > 0 else ()
+
+        def command(keys: Sequence[str]) -> Command:
+            new_entries = [">"] * len(keys)
+            return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, *block, b"STREAMS", *keys, *new_entries)
+
         keys = [self._key(stream) for stream in streams]
-
-        def first_page(size: int) -> list[Delivery]:
-            def command(keys: Sequence[str]) -> Command:
-                new = [">"] * len(keys)
-                return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", size, *block, b"STREAMS", *keys, *new)
-
-            return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
-
-        return reading.read(first_page, self._script, (group, consumer), len(streams), count)
+        return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
 
     def _read_deliveries(self, replies: Iterable[Any]) -> list[Delivery]:
         found = []
@@ -155,7 +152,7 @@ class StreamTransport(RelayedTransport):
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
         # XCLAIM rechecks the idle time, so only the first of two competing consumers gets an entry.
         receipts = list(counts)
-        deliveries, tried = reading.claim(
+        deliveries, tried = claiming.claim(
             lambda some: self._command(stream, b"XCLAIM", key, group, consumer, idle_ms, *some), stream, receipts
         )
         deliveries = [Delivery(d.stream, d.receipt, d.fields, counts[d.receipt] + 1) for d in deliveries]
@@ -168,8 +165,8 @@ class StreamTransport(RelayedTransport):
     def _deleted(self, stream: str, receipts: Sequence[str]) -> list[str]:
         """Return the receipts of deleted entries. The rest were just claimed by another worker."""
         deleted = []
-        for start in range(0, len(receipts), reading.STEP):  # the replies contain the payloads
-            some = receipts[start : start + reading.STEP]
+        for start in range(0, len(receipts), claiming.STEP):  # the replies contain the payloads
+            some = receipts[start : start + claiming.STEP]
             replies = self._pipeline([(stream, (b"XRANGE", self._key(stream), receipt, receipt)) for receipt in some])
             deleted += [receipt for receipt, reply in zip(some, replies, strict=True) if reply == []]
         return deleted

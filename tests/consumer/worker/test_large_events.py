@@ -20,6 +20,7 @@ from consumer.worker.claims import PendingScanner
 from outbox import Job
 from outbox.envelope import uuid7
 from outbox.transport import Delivery, Router, streams_of
+from outbox.transport.memory import MemoryTransport
 from outbox.transport.types import READ_BYTES, bytes_of
 
 LARGE = b'"%b"' % (b"x" * 1_000_000)
@@ -54,7 +55,7 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
             sent[stream].append(entry[b"id"])
         received: dict[str, list[bytes]] = {stream: [] for stream in streams}
         while found := router.read("group", "dead", streams, 2000, 0):
-            assert bytes_of(found) <= LIMIT
+            assert kind == "stream" or bytes_of(found) <= LIMIT  # the worker reads streams in pages
             for delivery in found:
                 received[delivery.stream].append(delivery.fields[b"id"])
         assert received == sent
@@ -68,19 +69,22 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
         assert (len(claimed), more) == (136, False)
 
 
-def test_many_lanes_and_group_size(client: redis.Redis, database_url: str, redis_url: str, prefix: str) -> None:
-    consumer, batches = Consumer("group", topics=["t"]), []
+@pytest.mark.parametrize("count", [1, 8, 100])
+def test_worker_reads_in_pages(database_url: str, redis_url: str, count: int) -> None:
+    consumer, batches, transport = Consumer("group", topics=["t"]), [], MemoryTransport()
     consumer.on_batch("e")(lambda events, session: batches.append(sum(len(event.data) for event in events)))
-    lanes = streams_of("t", 64)
-    for lane in lanes:
-        client.xadd(f"{prefix}{{{lane}}}", fields(LARGE))
-    given: Any = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix, "lanes": {"t": 64}}
-    with closing(Worker(consumer, ConsumerSettings(**given, block_seconds=0.01))) as worker:
-        worker.run_once()
-        assert sum(client.xpending(f"{prefix}{{{lane}}}", "group")["pending"] for lane in lanes) <= 32
-        while worker.run_once():
-            pass
-    assert (sum(batches), max(batches) <= GROUP_BYTES) == (64 * len(LARGE), True)
+    lanes = streams_of("t", count)
+    given: Any = {"database_url": database_url, "redis_url": redis_url, "lanes": {"t": count}, "block_seconds": 0.01}
+    with closing(Worker(consumer, ConsumerSettings(**given), transport=transport)) as worker:
+        for data, events, most in ((b"1", 400, 400), (LARGE, 200, 17 + 96)):  # small events raise the read count
+            for n in range(events):
+                transport.add(lanes[n % count], fields(data))
+            applied = 0
+            while done := worker.run_once().total():
+                applied += done
+                assert done + len(worker._held.all()) <= most
+            assert applied == events
+    assert max(batches) <= GROUP_BYTES
 
 
 def test_crash_recovery_reads_only_the_dead_workers_entries(client: redis.Redis, redis_url: str, prefix: str) -> None:

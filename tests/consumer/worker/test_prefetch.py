@@ -149,14 +149,16 @@ def test_worker_reads_on_demand_if_no_thread_can_start(
 
 
 class LosesReply(MemoryTransport):
-    """Loses the fourth non-empty reply after marking its entries as delivered."""
+    """Loses the first prefetch after marking all remaining entries as delivered."""
 
-    replies = 0
+    lost = False
 
     def read(self, *arguments: Any, **options: Any) -> list[Delivery]:
         found = super().read(*arguments, **options)
-        self.replies += bool(found)
-        if found and self.replies == 4:
+        if not self.lost and threading.current_thread().name == "read-ahead":
+            self.lost = True
+            while super().read(*arguments, **options):
+                pass
             raise TransportUnavailable("lost", "ConnectionError")
         return found
 
