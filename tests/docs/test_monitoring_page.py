@@ -17,7 +17,9 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.cli import app
 from outbox.cli import top_screen as top
+from outbox.cli.status_text import check_lines
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.problems import consumer_problems
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus, FailureSummary
@@ -58,6 +60,12 @@ def stream(name: str, backlog: int, pending: int, dead: int) -> StreamStatus:
         error=None,
         groups=[group],
     )
+
+
+def test_check_sample_matches_the_output() -> None:
+    failures = [FailureSummary("queue/mail", "retrying", "ConnectionRefusedError", 50, 15.0)]
+    found = list(consumer_problems(ConsumerStatus("mailer", ["queue/mail"], failures)))
+    assert "".join(f"{line}\n" for line in check_lines(found)) == shown(PAGE, "check")
 
 
 def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
