@@ -9,6 +9,7 @@ from contextlib import closing
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
+from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.settings import ConsumerSettings
 from consumer.worker import MARGIN_SECONDS  # the worker validates retention with the same margin
 from outbox.doctor import (
@@ -51,6 +52,7 @@ _PAUSE_SHARE = 0.8
 def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None) -> list[Finding]:
     """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding."""
     examination, limits, facts = Examination(), limits or Limits(), None
+    has_tables = False
     connection = examination.attempt(lambda: connect(settings, "consumer doctor"))
     if connection is not None:
         with closing(connection):
@@ -61,7 +63,7 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
             if facts is not None and facts.transactions:
                 examination.add(transactions(connection, facts, limits))
                 examination.add(_prepared(connection, settings))
-                if examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
+                if has_tables := examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
                     examination.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
     streams = [stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))]
     side_streams = [] if consumer.has_queues else [replay_stream(topic, consumer.name) for topic in consumer.topics]
@@ -72,6 +74,8 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
             examination.add(check_acl(router, [*streams, *side_streams], "consumer"))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings))
+            if has_tables:
+                examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
     examination.add(clocks(facts, servers, limits))
     return examination.findings
 

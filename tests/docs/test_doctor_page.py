@@ -32,7 +32,7 @@ def findings(source: str) -> set[tuple[str, str]]:
 
 
 def test_every_finding_is_explained() -> None:
-    files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer").rglob("doctor.py")]
+    files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer/operations").glob("*.py")]
     reported = {pair for file in files for pair in findings(file.read_text())}
     reported |= findings(inspect.getsource(unknown_topic))
     rows = re.findall(

@@ -1,0 +1,49 @@
+"""The doctor's check for a restored or copied database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+from consumer.ledger.checkpoints import Checkpoints
+from consumer.settings import ConsumerSettings
+from consumer.worker.takeover import Comparison
+from outbox.doctor import Finding, connect, error, ok, warning
+from outbox.errors import TransportError
+from outbox.transport import Router
+
+
+def check_checkpoints(
+    router: Router, name: str, streams: Sequence[str], settings: ConsumerSettings
+) -> Iterator[Finding]:
+    """Compare the checkpoints in Redis with the database, as a worker does. Changes nothing."""
+    replies = router.streams.checkpoints.read(name, streams)
+    found = [reply for reply in replies.values() if not isinstance(reply, TransportError)]
+    writers = {checkpoint.writer for stream in found for checkpoint in stream.checkpoints}
+    with closing(connect(settings, "consumer doctor")) as connection:
+        stored = Checkpoints(name, settings.schema_name).load(connection, writers)
+    comparison = Comparison.of(found, stored, settings.takeover_seconds)
+    if comparison.is_contested or comparison.is_refused:
+        then = f" and run: consumer adopt {name}" if comparison.is_refused_permanently else ""
+        yield error(
+            "database-copy",
+            f"consumer {name} reads, or recently read, the same streams with another database: one of the two is a "
+            f"copy, and {'the other' if comparison.has_precedence else 'this one'} is refused",
+            "Give a copy its own REDIS_URL or OUTBOX_KEY_PREFIX. If this database replaces the other, stop the "
+            f"consumers of the other{then}.",
+        )
+    elif comparison.foreign:
+        yield error(
+            "checkpoints",
+            f"this database lacks commits that consumer {name} has acknowledged: it was restored, or is a copy",
+            "After a restore, start the consumer, which requests the missing events from the outbox. Give a copy its "
+            "own REDIS_URL or OUTBOX_KEY_PREFIX.",
+        )
+    elif failure := next((reply for reply in replies.values() if isinstance(reply, TransportError)), None):
+        yield warning(
+            "checkpoints",
+            f"the checkpoints cannot be read, so a restored or copied database is not detected: {failure}",
+            "If Redis uses ACLs, reapply the output of outbox acl.",
+        )
+    else:
+        yield ok("checkpoints", "the database has every commit that the consumer has acknowledged")

@@ -1,0 +1,163 @@
+"""A restored database takes over and receives the events that it lacks."""
+
+from __future__ import annotations
+
+import pytest
+from typer.testing import CliRunner
+
+from consumer.cli import app
+from consumer.ledger import Ledger
+from consumer.ledger.checkpoints import Checkpoints
+from consumer.operations.doctor import examine
+from consumer.settings import ConsumerSettings
+from outbox.errors import DatabaseUnavailable
+from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
+from tests.support.waiting import eventually
+
+
+def test_restored_database_is_refilled_once_the_previous_workers_are_inactive(scene, caplog):
+    backup = back_up_then_apply(scene, scene.worker())
+    scene.production.restore(backup)
+    second = scene.worker()
+    assert not refusal(second).is_copy
+    assert not refusal(second).is_copy
+    scene.age()
+    scene.apply(second, 1)
+    assert actions(caplog) >= {"database_restored"}
+    assert "copy_refused" not in actions(caplog)
+    assert len(scene.writers()) == 1
+
+
+@pytest.mark.parametrize("idle", [True, False], ids=["found by the check", "found before an acknowledgement"])
+def test_running_worker_takes_over_immediately_when_its_database_reverts(scene, idle):
+    worker, sibling = scene.worker(), scene.worker()
+    check(sibling)
+    backup = back_up_then_apply(scene, worker)
+    check(sibling)
+    scene.production.restore(backup)
+    if idle:
+        check(worker)
+    scene.apply(worker, 0 if idle else 1)
+    scene.apply(sibling, 1)
+
+
+def test_restore_is_refilled_although_redis_lost_the_checkpoints(scene):
+    first = scene.worker()
+    backup = back_up_then_apply(scene, first)
+    first.close()
+    wait_until_the_outbox_has_the_acknowledgements(scene)
+    scene.production.restore(backup)
+    scene.redis.delete(*scene.redis.scan_iter(f"{scene.outbox.prefix}*"))
+    scene.apply(scene.worker(), 1)
+
+
+def test_restore_is_refilled_although_redis_was_restored_to_the_same_time(scenes, own_valkey):
+    server = own_valkey(settings={"appendonly": "no"})
+    scene = scenes(server.url)
+    first = scene.worker()
+    scene.apply(first, 2)
+    check(first)
+    backup = scene.production.backup()
+    scene.redis.save()
+    scene.apply(first, 3)
+    first.close()
+    wait_until_the_outbox_has_the_acknowledgements(scene)
+    server.kill()
+    server.start()
+    assert scene.writers()
+    scene.production.restore(backup)
+    scene.apply(scene.worker(), 1)
+
+
+def test_takeover_is_repeated_after_a_crash_before_the_gap_is_stored(scene, monkeypatch):
+    first = scene.worker()
+    backup = back_up_then_apply(scene, first)
+    scene.production.restore(backup)
+    scene.age()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(Ledger("ledger").gaps), "open", lambda _, db, *args: db.execute("SELECT 1 / 0"))
+        with pytest.raises(DatabaseUnavailable):
+            check(scene.worker())
+    scene.apply(scene.worker(), 0)
+
+
+def test_outcomes_are_verified_if_the_server_changes_before_their_checkpoint(scene, monkeypatch):
+    """A pooler switches to a standby that has the previous checkpoint, but not the latest commit."""
+    worker = scene.worker()
+    scene.apply(worker, 1)
+    backup, advance = scene.production.backup(), Checkpoints.advance
+
+    def switch(*args):
+        scene.production.restore(backup)
+        monkeypatch.setattr("consumer.ledger.checkpoints._SERVER", "'standby'::text")
+        monkeypatch.setattr(Checkpoints, "advance", advance)
+        return advance(*args)
+
+    monkeypatch.setattr(Checkpoints, "advance", switch)
+    scene.apply(worker, 1)
+
+
+def test_identical_copy_yields_and_production_gets_the_events_that_it_took(scene):
+    production = scene.worker()
+    scene.apply(production, 1)
+    scene.age(1)
+    copy = scene.database(scene.production.backup())
+    staging = scene.worker(copy)
+    scene.apply(staging, 2, copy)
+    check(production)
+    refusal(staging)
+    scene.age()
+    check(production)
+    scene.apply(production, 1)
+    assert len(copy.effects()) == 3
+
+
+@pytest.mark.parametrize(("lasted", "is_permanent"), [(1, False), (120, True)])
+def test_only_a_long_conflict_needs_an_operator(scene, lasted, is_permanent):
+    production = scene.worker()
+    moved = scene.database(back_up_then_apply(scene, production))
+    worker = scene.worker(moved)
+    refusal(worker)
+    check(production)
+    refusal(worker)
+    scene.age()
+    moved.db.execute(
+        "UPDATE consumer_positions SET refused_until = now() - %s * interval '1 s', "
+        "refused_since = now() - %s * interval '1 s'",
+        (6 * TAKEOVER, (6 + lasted) * TAKEOVER),
+    )
+    if is_permanent:
+        assert refusal(worker).is_permanent
+        assert adopt(scene, moved).exit_code == 0
+    scene.apply(worker, 1, moved)
+    assert adopt(scene, moved).exit_code == 1
+
+
+def adopt(scene, database):
+    return CliRunner().invoke(
+        app, ["adopt", "ledger", "--yes"], env={"DATABASE_URL": database.url, "REDIS_URL": scene.outbox.redis_url}
+    )
+
+
+def wait_until_the_outbox_has_the_acknowledgements(scene):
+    """From then on, the relay does not republish those events by itself."""
+    query = "SELECT min(acked) = (SELECT max(seq) FROM outbox_batch) FROM outbox_group"
+    eventually(lambda: scene.relay.run_once() and scene.outbox.one(query))
+
+
+def test_doctor_reports_a_copy_and_a_restore(scene):
+    def level(database):
+        settings = ConsumerSettings(
+            database_url=database.url,
+            redis_url=scene.outbox.redis_url,
+            key_prefix=scene.outbox.prefix,
+            takeover_seconds=TAKEOVER,
+        )
+        (found,) = [each for each in examine(scene.consumer, settings) if each.code in ("database-copy", "checkpoints")]
+        return found.code, found.level
+
+    copy = scene.database(back_up_then_apply(scene, scene.worker()))
+    assert level(scene.production) == ("checkpoints", "ok")
+    assert level(copy) == ("database-copy", "error")
+    scene.age()
+    assert level(copy) == ("checkpoints", "error")
