@@ -5,7 +5,7 @@ from collections.abc import Callable
 import typer
 
 from consumer.cli import dead_letters, gaps, jobs, monitoring, recovery, services, setup
-from outbox.cli.commands import Version, run_app
+from outbox.cli.commands import EnvFiles, Version, run_app
 
 app = typer.Typer(
     name="consumer",
@@ -18,7 +18,7 @@ app = typer.Typer(
 
 
 @app.callback()
-def _options(version: Version = False) -> None:
+def _options(version: Version = False, env_file: EnvFiles = None) -> None:
     pass
 
 

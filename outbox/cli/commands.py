@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import psycopg
@@ -37,6 +38,7 @@ from outbox.settings import (
     database_url_from_environment,
     unknown_variables,
 )
+from outbox.settings.env_file import load_environment
 from outbox.telemetry.logs import print_error, print_exception, redact_standard_error
 from outbox.text.counts import format_count
 from outbox.text.formatting import one_line
@@ -62,6 +64,15 @@ def _print_version(wanted: bool) -> None:
 
 Version = Annotated[
     bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+]
+EnvFiles = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--env-file",
+        metavar="FILE",
+        callback=lambda files: load_environment(files or ()),
+        help="Read variables that are not already set from this file. Repeatable; may also follow the command.",
+    ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")]
@@ -291,7 +302,7 @@ def run_app(application: typer.Typer) -> None:
     unwrap_help(application)
     redact_standard_error()
     try:
-        application()
+        application(_env_files_first(sys.argv[1:]))
     except Exception as error:
         sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
         databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
@@ -303,6 +314,19 @@ def run_app(application: typer.Typer) -> None:
         print_error(f"{one_line(cause)}{_remedy(cause)}")
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None
+
+
+def _env_files_first(arguments: Sequence[str]) -> list[str]:
+    """Move ``--env-file`` before the command, whose options read their defaults from the environment."""
+    first, others, remaining = list[str](), list[str](), iter(arguments)
+    for argument in remaining:
+        if argument == "--":
+            others += [argument, *remaining]
+        elif argument == "--env-file" and (file := next(remaining, None)) is not None:
+            first += [argument, file]
+        else:
+            (first if argument.startswith("--env-file=") else others).append(argument)
+    return first + others
 
 
 def _remedy(error: BaseException) -> str:

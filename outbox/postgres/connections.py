@@ -18,7 +18,8 @@ from outbox.postgres.isolation import ReadCommittedCursor
 from outbox.postgres.poolers import (
     is_pooled,
 )
-from outbox.settings import database_address
+from outbox.settings import database_address, database_url
+from outbox.settings.credentials import CredentialsUnavailable, source_of
 
 if TYPE_CHECKING:
     import sqlalchemy
@@ -63,7 +64,7 @@ def _connect(
     defaults = {name: value for name, value in defaults.items() if name not in given}
     direct = prepare_threshold == "direct"
     defaults |= {"application_name": application, "prepare_threshold": None if direct else prepare_threshold}
-    connection = psycopg.connect(address, **(defaults | options))
+    connection = psycopg.connect(address, **(defaults | _current_login(url) | options))
     if direct:
         try:
             before, connection.autocommit = connection.autocommit, True
@@ -73,6 +74,20 @@ def _connect(
             connection.close()
             raise
     return connection
+
+
+def _current_login(url: str) -> dict[str, Any]:
+    """Return the credentials from the URL's secret file and password callback, if it has them."""
+    source = source_of(url)
+    if source is None:
+        return {}
+    reread = source.reread(lambda text: database_url.parse(text)[1]) or {}
+    try:
+        user, password = source.login(reread.get("user"), reread.get("password"))
+    except CredentialsUnavailable as error:
+        raise psycopg.OperationalError(str(error)) from None
+    login = {"user": user, "password": password, "sslpassword": reread.get("sslpassword")}
+    return {name: value for name, value in login.items() if value is not None}
 
 
 @contextmanager

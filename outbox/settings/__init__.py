@@ -7,8 +7,10 @@ reprs or logs. They can also be read from files, as with ``DATABASE_URL_FILE``.
 Modules:
 
 - `models`: The settings classes. Field comments are the source of the settings reference.
-- `validation`: Validation of names, lanes and connection URLs, using `redis_url` for Redis.
+- `validation`: Validation of names, lanes and connection URLs, using `database_url`, `redis_url` and `url_syntax`.
 - `environment`: Connection URLs from environment variables and files.
+- `credentials`: Secret files and password callbacks, consulted for each new connection.
+- `env_file`, `values`: ``.env`` files, text cleanup and durations.
 - `spelling`: Detection of misspelled environment variables.
 """
 

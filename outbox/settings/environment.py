@@ -3,35 +3,44 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from outbox.errors import SettingsError
-from outbox.settings.validation import (
-    database_address,
-)
-from outbox.text.redaction import redact
+from outbox.settings.credentials import ConnectionUrl, CredentialSource, callback_variable, read_secret
+from outbox.settings.validation import check_callback, database_address
+from outbox.settings.values import clean
+
+#: libpq variables that select a server or database. With one of them, ``DATABASE_URL`` is optional.
+_LIBPQ_VARIABLES = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGSERVICE")
+
+
+def _value(variable: str) -> str:
+    return clean(os.environ.get(variable, ""))
 
 
 def address_from_environment(variable: str) -> str | None:
     """Return a connection URL from `variable` or the file named by ``…_FILE``, or None if neither is set.
 
+    Connections opened with the result read the file again, and call ``…_PASSWORD_CALLBACK`` if it is set.
+
     Raises:
-        SettingsError: Both are set, or the file is empty or unreadable.
+        SettingsError: Both are set, the file is empty or unreadable, or the callback's name is malformed.
     """
-    value, file = os.environ.get(variable), os.environ.get(f"{variable}_FILE")
-    if not file:
-        return value or None
-    if value:
+    url, file = _value(variable), _value(f"{variable}_FILE")
+    if url and file:
         raise SettingsError(f"{variable} and {variable}_FILE are both set: unset one of them")
+    if file:
+        url = read_secret(variable, file)
+    elif not url and variable == "DATABASE_URL" and any(map(_value, _LIBPQ_VARIABLES)):
+        url = "postgresql://"
+    if not url:
+        return None
+    callback = _value(callback_variable(variable)) or None
     try:
-        text = Path(file).read_text().removesuffix("\n").removesuffix("\r")
-    except UnicodeDecodeError:
-        raise SettingsError(f"{variable}_FILE: {redact(repr(file))} is not a text file") from None
-    except OSError as error:
-        raise SettingsError(f"{variable}_FILE: cannot read {redact(repr(file))}: {error.strerror}") from None
-    if not text.strip():
-        raise SettingsError(f"{variable}_FILE: {redact(repr(file))} is empty; it must contain the connection URL")
-    return text
+        check_callback(callback)
+    except ValueError as error:
+        raise SettingsError(f"{callback_variable(variable)}: {error}") from None
+    path = os.path.abspath(file) if os.path.isfile(file) else None  # a pipe can be read only once
+    return ConnectionUrl.of(url, CredentialSource(variable, path, callback))
 
 
 def not_set_message(variable: str) -> str:

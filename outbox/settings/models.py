@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, SecretStr, ValidationError
-from pydantic_settings import BaseSettings, SettingsConfigDict
+from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
+from pydantic.fields import FieldInfo
+from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES
 from outbox.errors import SettingsError
+from outbox.settings.credentials import ConnectionUrl, CredentialSource, source_of
 from outbox.settings.environment import address_from_environment, not_set_message
 from outbox.settings.validation import (
     KEY_PREFIX_PATTERN,
+    Callback,
     DatabaseUrl,
     Lanes,
     RedisUrl,
     SchemaName,
 )
+from outbox.settings.values import clean, duration
 
 _SECOND = 1.0
+
+
+class _Environment(EnvSettingsSource):
+    """Environment variables without enclosing quotes and whitespace. An empty value counts as unset."""
+
+    def prepare_field_value(self, field_name: str, field: FieldInfo, value: Any, value_is_complex: bool) -> Any:
+        cleaned = clean(value) or None if isinstance(value, str) else value
+        return super().prepare_field_value(field_name, field, cleaned, value_is_complex)
 
 
 class Settings(BaseSettings):
@@ -35,10 +48,15 @@ class Settings(BaseSettings):
     # --- Servers
 
     #: PostgreSQL connection URL (`postgresql://`, or `postgresql+psycopg://` as for SQLAlchemy's `create_engine`) or
-    #: libpq key=value string. No default.
+    #: libpq key=value string. Optional if `PGHOST`, `PGDATABASE` or `PGSERVICE` is set. No default.
     database_url: DatabaseUrl = Field(default=..., validation_alias="DATABASE_URL")
     #: Redis or Valkey URL of a server, a cluster or sentinels (docs/operations/cluster.md). No default.
     redis_url: RedisUrl = Field(default=..., validation_alias="REDIS_URL")
+    #: Function (`module:name`) that returns the password for each new PostgreSQL connection
+    #: (docs/reference/settings.md#rotating-credentials). Default: none.
+    database_password_callback: Callback = Field(default=None, validation_alias="DATABASE_PASSWORD_CALLBACK")
+    #: Function that returns the password for each new Redis connection. Default: none.
+    redis_password_callback: Callback = Field(default=None, validation_alias="REDIS_PASSWORD_CALLBACK")
     #: Redis response timeout, in seconds, added to the duration of a blocking read. Together with
     #: `…_BACKOFF_MAX_SECONDS`, it bounds the time to resume after Redis recovers. Default 3.
     redis_timeout_seconds: float = Field(default=3 * _SECOND, gt=0, le=300)
@@ -75,14 +93,41 @@ class Settings(BaseSettings):
     prefix: ClassVar[str] = "OUTBOX_"
 
     def __init__(self, **values: Any) -> None:
-        for field in ("database_url", "redis_url"):
-            variable = self.variable(field)
+        sources: dict[str, CredentialSource | None] = {}
+        for server in ("database", "redis"):
+            field, variable = f"{server}_url", self.variable(f"{server}_url")
             if field not in values and variable not in values and (address := address_from_environment(variable)):
                 values[field] = address
+            given = values.get(field, values.get(variable))
+            sources[server] = source_of(given.get_secret_value() if isinstance(given, SecretStr) else given)
         try:
             super().__init__(**values)
         except ValidationError as error:
             raise SettingsError("; ".join(self._explain(dict(item)) for item in error.errors())) from None
+        for server, source in sources.items():
+            field, callback = f"{server}_url", getattr(self, f"{server}_password_callback")
+            # A URL that has a source keeps its own callback: the environment's may be for another server.
+            if callback and (source is None or f"{server}_password_callback" in values):
+                source = replace(source or CredentialSource(self.variable(field)), callback=callback)
+            url = ConnectionUrl.of(getattr(self, field).get_secret_value(), source)
+            object.__setattr__(self, field, SecretStr(url))  # the model is frozen
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        return init_settings, _Environment(settings_cls), dotenv_settings, file_secret_settings
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _convert_duration(cls, value: object, info: ValidationInfo) -> object:
+        unit = (info.field_name or "").rpartition("_")[2]
+        return duration(value, unit) if isinstance(value, str) and unit in ("seconds", "days") else value
 
     def model_post_init(self, _context: Any) -> None:
         if self.http_port is not None and self.backoff_max_seconds >= self.standstill_seconds:
@@ -102,6 +147,8 @@ class Settings(BaseSettings):
         rule = item["msg"].removeprefix("Value error, ")
         if item["type"] == "missing":
             rule = not_set_message(shown)
+        elif item["type"] == "int_parsing" and shown.endswith(("_SECONDS", "_DAYS")):
+            rule = f"must be a whole number of {shown.rpartition('_')[2].lower()}"
         return f"{shown}: {rule}" if name else rule
 
 

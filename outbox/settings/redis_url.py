@@ -8,12 +8,46 @@ from functools import lru_cache
 from typing import Any, Final, Literal
 from urllib.parse import unquote, urlsplit
 
+from outbox.settings.url_syntax import ESCAPES, describe_option, escape_credentials
+
 Host = tuple[str, int]
 
 _SEVERAL: Final = re.compile(r"(rediss?)\+(cluster|sentinel)://([^/?#]*)([^?#]*)(\?[^#]*)?")
 _PORTS: Final = {"cluster": 6379, "sentinel": 26379}
 #: URL options that apply only to sentinel connections.
 _TO_SENTINELS: Final = ("sentinel_username", "sentinel_password")
+#: Options whose value may contain an unescaped @, or that commonly precede one.
+_COMMON_OPTIONS: Final = frozenset({
+    "db", "username", "password", "client_name", "protocol", "socket_timeout", "socket_connect_timeout",
+    "health_check_interval", "ssl", "ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_password",
+    "sentinel_username", "sentinel_password",
+})  # fmt: skip
+
+
+def normalize(url: str) -> str:
+    """Rewrite Valkey schemes, unescaped passwords and the TLS options of other clients for `RedisAddress.parse`.
+
+    Raises:
+        ValueError: The URL is malformed. The message omits it.
+    """
+    scheme, separator, rest = url.partition("://")
+    scheme = re.sub("^valkey", "redis", scheme.lower())
+    if not separator or not re.fullmatch(r"unix|rediss?(\+cluster|\+sentinel)?", scheme):
+        raise ValueError(_FORMS)
+    try:
+        location, _, query = escape_credentials(f"{scheme}://{rest}", _COMMON_OPTIONS).partition("?")
+    except ValueError as error:
+        raise ValueError(f"is not a Redis URL: {error}") from None
+    options = []
+    for option in filter(None, query.split("&")):
+        name, _, value = option.lower().partition("=")
+        if name == "ssl" and value in ("true", "1"):
+            location = re.sub("^rediss?", "rediss", location)
+        elif name == "ssl_cert_reqs":  # Celery's form: CERT_NONE
+            options.append(f"{name}={value.removeprefix('ssl.').removeprefix('cert_')}")
+        elif name != "ssl" or value not in ("false", "0") or scheme.startswith("rediss"):
+            options.append(option)
+    return f"{location}?{'&'.join(options)}" if options else location
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +75,38 @@ class RedisAddress:
         Raises:
             ValueError: The URL is malformed. The message omits the URL, which may contain a password.
         """
+        try:
+            return cls._parse(url)
+        except _InvalidOption:
+            location, _, query = url.partition("?")
+        options = query.split("&")
+        names = [option.partition("=")[0] for option in options]
+        for index, name in enumerate(names):
+            try:
+                cls._parse(f"{location}?{'&'.join(options[: index + 1])}")
+            except ValueError:
+                tls = "; TLS options require rediss://" if name.startswith("ssl") and url[:6] != "rediss" else ""
+                raise ValueError(
+                    f"{describe_option(names, index)} is not supported by redis-py or has an invalid value{tls}"
+                ) from None
+        raise ValueError(_FORMS)
+
+    @classmethod
+    def _parse(cls, url: str) -> RedisAddress:
         from redis.connection import parse_url
 
         found = _SEVERAL.fullmatch(url)
         scheme, kind, authority, path, query = found.groups(default="") if found else ("", "", "", "", "")
         credentials, at, hosts = authority.rpartition("@")
-        if "@" in credentials or "," in credentials:  # all hosts share one login; escape these as %40 and %2C
-            raise ValueError(_FORMS)
+        if "@" in credentials or "," in credentials:
+            raise ValueError(f"is not a Redis URL: all hosts share one login; {ESCAPES}")
         try:
             one = f"{scheme}://{credentials}{at}host{query}" if found else url
             options = parse_url(one)  # type: ignore[no-untyped-call]  # redis-py has no types for it
         except ValueError:
+            if "?" in url:
+                cls._parse(url.partition("?")[0])  # raises if the options are not the cause
+                raise _InvalidOption from None
             raise ValueError(_FORMS) from None
         if url.startswith("rediss"):  # redis-py before version 6 does not verify TLS host names by default
             options.setdefault("ssl_check_hostname", options.get("ssl_cert_reqs") != "none")
@@ -79,8 +134,12 @@ class RedisAddress:
                 pool = ConnectionPool(**options)
                 pool.connection_class(**pool.connection_kwargs)
             except Exception:  # the class depends on the redis-py version
-                raise ValueError("has an option that redis-py does not support, or an invalid option value") from None
+                raise _InvalidOption from None
         return self
+
+
+class _InvalidOption(ValueError):
+    """redis-py rejected a query option."""
 
 
 _FORMS = "is not a Redis URL (redis://host:port/0; rediss://, unix://, redis+cluster://, redis+sentinel://)"

@@ -1,4 +1,4 @@
-"""Validation of names, lanes and connection URLs, using `redis_url` for Redis."""
+"""Validation of names, lanes and connection URLs, using `database_url` and `redis_url`."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import os
 import re
 from typing import Annotated, Any
 
-import psycopg
-from psycopg.conninfo import conninfo_to_dict
 from pydantic import AfterValidator, BeforeValidator, SecretStr
 from pydantic_settings import NoDecode
 
 from outbox.envelope import TOPIC_PATTERN, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
-from outbox.settings.redis_url import RedisAddress
+from outbox.settings import database_url, redis_url
+from outbox.settings.credentials import ConnectionUrl, PasswordCallback, source_of
+from outbox.settings.values import clean
 from outbox.text.redaction import remember
 
 _SCHEMA = re.compile(r"[\w-][\w$ .-]*")
@@ -65,17 +65,13 @@ def database_address(url: str) -> str:
     Raises:
         SettingsError: The URL is malformed. The message omits it because it may contain a password.
     """
-    address = re.sub(r"^postgres(ql)?(\+\w+)?://", "postgresql://", url)
     try:
-        parts = conninfo_to_dict(address)
-    except psycopg.Error:
-        raise SettingsError("DATABASE_URL: is not a PostgreSQL URL (postgresql://user@host:port/name)") from None
+        address, parts = database_url.parse(clean(url))
+    except ValueError as error:
+        raise SettingsError(f"DATABASE_URL: {error}") from None
     for password in (parts.get("password") or os.environ.get("PGPASSWORD"), parts.get("sslpassword")):
         remember(password)
-    hosts = str(parts.get("host") or "").split(",")
-    if any("@" in host[1:] and not host.startswith("/") for host in hosts):  # errors would leak part of the password
-        raise SettingsError("DATABASE_URL: the host name contains @; write an @ in a password as %40")
-    return address
+    return ConnectionUrl.of(address, source_of(url))
 
 
 def redis_address(url: str) -> str:
@@ -88,15 +84,26 @@ def redis_address(url: str) -> str:
     Raises:
         SettingsError: The URL is malformed. The message omits it because it may contain a password.
     """
-    address = re.sub(r"^valkey(s?(?:\+\w+)?)://", r"redis\1://", url)
     try:
-        found = RedisAddress.parse(address)
+        address = redis_url.normalize(clean(url))
+        found = redis_url.RedisAddress.parse(address)
     except ValueError as error:
         raise SettingsError(f"REDIS_URL: {error}") from None
     for options in (found.options, found.sentinel_options or {}):
         for name in ("password", "ssl_password"):
             remember(options.get(name))
-    return address
+    return ConnectionUrl.of(address, source_of(url))
+
+
+def check_callback(callback: PasswordCallback | str | None) -> PasswordCallback | str | None:
+    """Validate and return a password callback. A ``module:name`` is imported on first use.
+
+    Raises:
+        ValueError: The name is malformed.
+    """
+    if isinstance(callback, str) and not re.fullmatch(r"[\w.]+:[\w.]+", callback):
+        raise ValueError("must name a function as module:name")
+    return callback
 
 
 def _secret(check: Any) -> Any:
@@ -137,5 +144,6 @@ def _lanes(value: object) -> object:
 
 DatabaseUrl = Annotated[SecretStr, _secret(database_address)]
 RedisUrl = Annotated[SecretStr, _secret(redis_address)]
+Callback = Annotated[PasswordCallback | str | None, AfterValidator(check_callback)]
 SchemaName = Annotated[str, AfterValidator(_schema)]
 Lanes = Annotated[dict[str, int], NoDecode, BeforeValidator(_lanes)]

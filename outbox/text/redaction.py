@@ -17,6 +17,8 @@ _QUOTED = r"""'(?:[^'\\]|\\.|'')*'|"(?:[^"\\]|\\.)*\""""
 #: Each pattern captures the text before a password. URLs match up to the last @, because an @ in a password is not
 #: always escaped as %40.
 _PLACES: Final = (
+    # In a server URL, a password may also contain slashes and quotes.
+    re.compile(r"((?:postgres|redis|valkey)[\w+]{0,20}://[^\s:/'\"]*:)(?!\d+(?:/\w*)?['\"])\S{1,4096}(?=@)"),
     re.compile(r"(://[^\s:/@'\"]*:)[^\s/'\"]+(?=@)"),
     re.compile(rf"(pass(?:word|wd|phrase)\s*=\s*)(?:{_QUOTED}|[^\s&,;)'\"]+)", re.IGNORECASE),
     re.compile(rf"(pass(?:word|wd|phrase)['\"]\s*[:,]\s*b?)(?:{_QUOTED})", re.IGNORECASE),  # dict reprs, JSON and pairs
@@ -25,20 +27,33 @@ _PLACES: Final = (
 _WORD: Final = re.compile(r".{0,5}|[a-z]{1,12}", re.DOTALL)
 
 _known: dict[str, str] = {}  # password -> pattern
+_rotated: dict[str, dict[str, str]] = {}  # the same per source, oldest first
+#: Passwords retained per rotating source. Without a limit, each new token would slow down every log message.
+_ROTATED_LIMIT: Final = 3
 _pattern: re.Pattern[str] | None = None
 
 
-def remember(password: object) -> None:
+def remember(password: object, source: str | None = None) -> None:
     """Register a password for `redact`, including its URL-encoded and escaped forms.
 
     Trivial passwords are redacted only in URLs and password fields.
+
+    Args:
+        source: Identifies a file or callback whose password rotates. Only its latest passwords are retained.
     """
     global _pattern
     if isinstance(password, bytes):
         password = password.decode(errors="replace")
-    if isinstance(password, str) and password not in _known and not _WORD.fullmatch(password):
+    if not isinstance(password, str) or password in _known or _WORD.fullmatch(password):
+        return
+    if source is None:
         _known[password] = "".join(map(_written, password))
-        _pattern = re.compile("|".join(sorted(_known.copy().values(), key=len, reverse=True)))
+    elif password in (recent := _rotated.get(source, {})):
+        return
+    else:
+        _rotated[source] = dict([*recent.items(), (password, "".join(map(_written, password)))][-_ROTATED_LIMIT:])
+    patterns = [pattern for group in (_known.copy(), *_rotated.copy().values()) for pattern in group.values()]
+    _pattern = re.compile("|".join(sorted(patterns, key=len, reverse=True)))
 
 
 def redact(text: str) -> str:

@@ -266,7 +266,7 @@ def test_redis_url_forms_are_accepted(url: str, address: str) -> None:
         ("redis+sentinel://h/events?nonsense=1", ".*option"),
         ("rediss://h/0?ssl_cert_reqs=maybe", ".*option"),
         ("redis://h/0?ssl_ca_certs=x", ".*option"),
-        ("redis://h/0?protocol=x", "(is|has)"),
+        ("redis://h/0?protocol=x", "the option protocol"),
     ],
 )
 def test_redis_url_error_names_the_problem(url: str, rule: str) -> None:

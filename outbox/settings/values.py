@@ -1,0 +1,57 @@
+"""Text cleanup and durations for values from environment variables and files."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from decimal import Decimal
+from typing import Final
+
+_UNIT_SECONDS: Final = {
+    name: Decimal(seconds)
+    for names, seconds in {
+        "ms": "0.001",
+        "s sec secs second seconds": "1",
+        "m min mins minute minutes": "60",
+        "h hr hrs hour hours": "3600",
+        "d day days": "86400",
+        "w week weeks": "604800",
+    }.items()
+    for name in names.split()
+}
+_TERM: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([a-z]+)\s*")
+
+
+def clean(value: str) -> str:
+    """Remove a byte order mark, surrounding whitespace and enclosing quotes, which ``docker --env-file`` passes on."""
+    value = value.removeprefix("\ufeff").strip()
+    if len(value) > 1 and value[0] + value[-1] in ('""', "''", "\u201c\u201d", "\u2018\u2019"):
+        return value[1:-1].strip()
+    return value
+
+
+def decode(data: bytes) -> str:
+    """Decode UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
+
+    Raises:
+        UnicodeDecodeError: The data is in neither encoding.
+    """
+    is_utf16 = len(data) > 2 and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_utf16 else "utf-8-sig")
+
+
+def duration(value: str, unit: str) -> str:
+    """Convert a duration such as ``30s`` or ``1h30m`` to a number of `unit`. A plain number is returned unchanged.
+
+    Raises:
+        ValueError: The value is neither a number nor a duration.
+    """
+    try:
+        float(value)
+    except ValueError:
+        terms = _TERM.findall(value)
+    else:
+        return value
+    if not terms or _TERM.sub("", value) or any(name not in _UNIT_SECONDS for _, name in terms):
+        raise ValueError(f"must be a number of {unit}, or a duration such as 0.5s, 250ms, 5m, 1h30m or 7d")
+    return f"{sum(Decimal(number) * _UNIT_SECONDS[name] for number, name in terms) / _UNIT_SECONDS[unit]:f}"
