@@ -38,7 +38,7 @@ _COMMANDS: dict[str, tuple[int, tuple[str, ...]]] = {
 #: The documented queue keys, without the prefix.
 _DOCUMENTED = re.compile(
     r"queues|\{queue/(mail|idle)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|completed|failed"
-    r"|job:[0-9a-f-]{36})"
+    r"|job:[0-9a-f-]{36})|\{:lease:\d+\}:relay"
 )
 
 
@@ -306,6 +306,7 @@ class KillRun:
             f"{base}:failed",
         }
         actual = {key.decode() for client in self._clients for key in client.scan_iter(count=1000)}
+        expected |= {key for key in actual if key.startswith(f"{PREFIX}{{:lease:")}
         actual.add(f"{base}:failed")  # absent unless a job failed
         assert actual == expected, (
             f"leftover keys: {_summarize(actual - expected)}; missing keys: {_summarize(expected - actual)}"

@@ -40,7 +40,7 @@ def test_o_52_an_evicting_policy_is_found(database_url: str, own_valkey: Callabl
         drain(harness.relay())
         harness.transport().open(GROUP, [TOPIC])
         keys = list(harness.redis.scan_iter())
-        assert len(keys) == 2
+        assert len(keys) == 3, "the stream, its metadata and the publisher lease"
         assert {harness.redis.ttl(key) for key in keys} == {-1}, "volatile-* policies evict only keys with a TTL"
 
 

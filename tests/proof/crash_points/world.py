@@ -23,7 +23,7 @@ from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres import schema as schemas
-from outbox.relay import Counts, Relay
+from outbox.relay import Counts, Relay, lease
 from outbox.settings import RelaySettings
 from tests.proof.crash_points import handlers
 from tests.proof.crash_points.handlers import QUEUE, TABLES, TOPIC, job_consumer, ledger
@@ -171,7 +171,10 @@ class World:
 
         def proxied() -> None:
             self._proxied, handlers.query_outside = True, self.one
-            with mock.patch.object(runner, "_FLUSH_SECONDS", math.inf):  # exchanges must not depend on machine load
+            with (  # exchanges must not depend on machine load
+                mock.patch.object(runner, "_FLUSH_SECONDS", math.inf),
+                mock.patch.object(lease, "RENEW_SECONDS", math.inf),
+            ):
                 work(self)
 
         self.disconnect()
