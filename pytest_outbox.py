@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from consumer import Consumer
     from outbox.embedded import EmbeddedServer
+    from outbox.testing import CapturedEvents
 
     _Server = TypeVar("_Server", bound=EmbeddedServer)
 
@@ -82,14 +83,39 @@ def outbox_key_prefix(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.fixture
+def outbox_events(request: pytest.FixtureRequest) -> Iterator[CapturedEvents]:
+    """The events that the test has committed so far (see `outbox.testing.capture`). Starts no server."""
+    from outbox.testing import capture
+
+    uses_database = "outbox_database_url" in request.fixturenames
+    with capture(request.getfixturevalue("outbox_database_url") if uses_database else None) as events:
+        yield events
+
+
+@pytest.fixture
 def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefix: str) -> Callable[..., Counter[str]]:
     """``outbox_run(*consumers)`` publishes recorded events and processes due ones with a real relay and worker.
 
     It returns counts per outcome, such as ``{"applied": 2, "duplicate": 1}``. Call it again for events that become due
-    later. Settings other than the URLs, key prefix and blocking time come from the environment.
+    later. Settings other than the URLs, key prefix and blocking time come from the environment. In an async test,
+    call it without ``await``.
     """
 
     def run(*consumers: Consumer) -> Counter[str]:
+        import asyncio
+        from concurrent.futures import ThreadPoolExecutor
+        from contextvars import copy_context
+
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            pass
+        else:  # async handlers need their own event loop, and Django's ORM refuses to run inside one
+            with ThreadPoolExecutor(1) as pool:
+                return pool.submit(copy_context().run, process, consumers).result()
+        return process(consumers)
+
+    def process(consumers: tuple[Consumer, ...]) -> Counter[str]:
         from consumer.settings import ConsumerSettings
         from consumer.worker import Worker
         from outbox.relay import Relay

@@ -12,15 +12,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 from psycopg.rows import tuple_row
+from sqlalchemy import Connection, Uuid, bindparam, text
 
 from consumer import ledger
-from outbox.errors import InvalidKey, SettingsError
-from outbox.postgres.drivers import Caller, MissingTablesTranslator, connection_of, refuse_autocommit, run_sync
+from outbox.envelope.validation import key_text
+from outbox.errors import InvalidKey
+from outbox.postgres import drivers
+from outbox.postgres.drivers import MissingTablesTranslator
 from outbox.settings import check_schema
 from outbox.transport import CONSUMER_NAME
 
 if TYPE_CHECKING:
-    from outbox.postgres.drivers import AsyncCaller
+    from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
 MAX_KEY: Final = 1000  #: characters
 
@@ -29,7 +32,7 @@ _NAMESPACE: Final = uuid.UUID("2ac2010a-9e97-4fa6-a7c6-27fbe93ad475")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
-def first_time(session: Caller, scope: str, key: str, *, schema: str = "public") -> bool:
+def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str = "public") -> bool:
     """Return whether `key` is new: True in exactly one committed transaction.
 
     Call it first and, if it returns True, do the work in the same transaction. A concurrent call with the same key
@@ -43,9 +46,11 @@ def first_time(session: Caller, scope: str, key: str, *, schema: str = "public")
     default), or indefinitely in a schema without consumers.
 
     Args:
-        session: A SQLAlchemy Session or Connection, or a psycopg 3 or Django connection. A Session is not flushed.
+        session: A SQLAlchemy Session or Connection, or a psycopg 3, psycopg2 or Django connection. A Session is not
+            flushed.
         scope: An independent namespace for keys, such as ``payment-webhooks``. Up to 100 letters, digits and ``._/-``.
-        key: 1 to 1,000 characters, compared exactly, without Unicode normalization.
+        key: 1 to 1,000 characters, compared exactly, without Unicode normalization. An integer or UUID is the same key
+            as its ``str()``.
         schema: The ledger's schema (see `consumer migrate`).
 
     Raises:
@@ -56,32 +61,52 @@ def first_time(session: Caller, scope: str, key: str, *, schema: str = "public")
     """
     arguments = _arguments(scope, key)
     statement = ledger.claim_key(check_schema(schema))
-    connection = connection_of(session, "first_time")
-    if not isinstance(connection, psycopg.Connection) and connection.dialect.name != "postgresql":
-        raise SettingsError(f"first_time needs PostgreSQL, not {connection.dialect.name}")
+    connection = drivers.connection_of(session, "first_time")
+    if not drivers.is_postgresql(connection):
+        for interceptor in drivers.interceptors[::-1]:
+            if (is_new := interceptor.claim(session, connection, (schema, *arguments.values()))) is not None:
+                return is_new
+        raise drivers.other_database_error(session, connection, "first_time")
     with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.Connection):
             return connection.cursor(row_factory=tuple_row).execute(statement, arguments).fetchone() is not None
-        return connection.exec_driver_sql(statement, arguments).first() is not None
+        if not isinstance(connection, Connection):
+            with connection.cursor() as cursor:
+                cursor.execute(statement, arguments)
+                return cursor.fetchone() is not None
+        if connection.dialect.driver in ("psycopg", "psycopg2"):
+            return connection.exec_driver_sql(statement, arguments).first() is not None
+        portable = text(statement % {"name": ":name", "id": ":id"}).bindparams(
+            bindparam("id", type_=Uuid(as_uuid=False))
+        )
+        return connection.execute(portable, arguments).first() is not None
 
 
-async def first_time_async(session: AsyncCaller, scope: str, key: str, *, schema: str = "public") -> bool:
-    """`first_time` for an AsyncSession, AsyncConnection or psycopg 3 AsyncConnection."""
-    if not isinstance(session, psycopg.AsyncConnection):
-        return await run_sync(session, "first_time_async", lambda sync: first_time(sync, scope, key, schema=schema))
+async def first_time_async(
+    session: AsyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str = "public"
+) -> bool:
+    """`first_time` for a SQLAlchemy AsyncSession or AsyncConnection, or an async psycopg 3 or asyncpg connection."""
+    if not drivers.is_async_driver(session):
+        return await drivers.run_sync(
+            session, "first_time_async", lambda sync: first_time(sync, scope, key, schema=schema)
+        )
+    connection: Any = session
     arguments = _arguments(scope, key)
     statement = ledger.claim_key(check_schema(schema))
-    refuse_autocommit(session)
+    drivers.refuse_async_autocommit(connection)
     with MissingTablesTranslator("consumer", schema):
-        cursor = await session.cursor(row_factory=tuple_row).execute(statement, arguments)
-        return await cursor.fetchone() is not None
+        if isinstance(connection, psycopg.AsyncConnection):
+            cursor = await connection.cursor(row_factory=tuple_row).execute(statement, arguments)
+            return await cursor.fetchone() is not None
+        numbered = statement % {"name": "$1", "id": "$2::text::uuid"}
+        return await connection.fetchrow(numbered, arguments["name"], arguments["id"]) is not None
 
 
 def _arguments(scope: Any, key: Any) -> dict[str, Any]:
     if not isinstance(scope, str) or not CONSUMER_NAME.fullmatch(scope):
         raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, got {ascii(scope)[:80]}")
-    if not isinstance(key, str):
-        raise InvalidKey("key", f"must be a string, got {type(key).__name__}: convert it explicitly")
+    if not isinstance(key := key_text(key), str):
+        raise InvalidKey("key", f"must be a string, integer or UUID, got {type(key).__name__}: convert it explicitly")
     if not 1 <= len(key) <= MAX_KEY:
         raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, got {len(key)}")
     if _CONTROL.search(key):
@@ -90,4 +115,4 @@ def _arguments(scope: Any, key: Any) -> dict[str, Any]:
         key.encode()
     except UnicodeEncodeError:
         raise InvalidKey("key", "has a lone surrogate, which UTF-8 cannot encode") from None
-    return {"name": f"once:{scope}", "id": uuid.uuid5(_NAMESPACE, key)}
+    return {"name": f"once:{scope}", "id": str(uuid.uuid5(_NAMESPACE, key))}  # psycopg2 does not adapt UUIDs

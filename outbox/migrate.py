@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+
+from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
 from outbox.postgres.caller_migration import upgrade_in_transaction
-from outbox.postgres.drivers import Caller, connection_of
+from outbox.postgres.drivers import Caller
+
+_log = logging.getLogger("outbox.schema")
 
 
 def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") -> None:
@@ -12,6 +17,8 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
 
     While this waits for a table lock, other sessions queue behind it. If the tables are in use, set ``lock_timeout``
     first, or use `outbox migrate`, which retries.
+
+    On SQLite this does nothing, so that tests can run the application's migrations (see `outbox.testing.capture`).
 
     Args:
         session: Anything `outbox.record` accepts, such as Alembic's ``op.get_bind()`` or the ``connection`` of Django's
@@ -23,5 +30,10 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
         NoTransaction: The connection is in autocommit mode.
         SettingsError: The schema name is invalid, or PostgreSQL is too old.
     """
-    connection = connection_of(session, "migrate")
+    if drivers.is_sqlite(session):
+        _log.info("the outbox and consumer tables are not created on SQLite", extra={"action": "migrate"})
+        return
+    connection = drivers.connection_of(session, "migrate")
+    if not drivers.is_postgresql(connection):
+        raise drivers.other_database_error(session, connection, "migrate")
     upgrade_in_transaction(connection, branches or ("outbox", "consumer"), schema)

@@ -2,46 +2,45 @@
 
 `record` inserts immediately, in one statement, on the connection that carries the business data, so savepoints and
 rollbacks apply to both. A Session is flushed first, so the business rows are locked before the event gets its position.
-This keeps each key's events in commit order.
+This keeps each key's events in commit order. Inside a flush hook, the rows are locked only once they are written.
 
-Async SQLAlchemy runs the same code through `run_sync`. Only psycopg's AsyncConnection has a separate path.
+Async SQLAlchemy runs the same code through `run_sync`. Only the async drivers have a separate path.
 """
 
 from __future__ import annotations
 
+import logging
+import os
 import uuid
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import psycopg
-from psycopg.types.json import Jsonb
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy import Connection
 
-from outbox import store
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
-from outbox.errors import InvalidEvent, SettingsError
-from outbox.postgres.drivers import (
-    SESSIONS,
-    Caller,
-    MissingTablesTranslator,
-    connection_of,
-    refuse_autocommit,
-    run_sync,
-)
+from outbox.errors import InvalidEvent
+from outbox.postgres import drivers
+from outbox.postgres.drivers import SESSIONS, MissingTablesTranslator, connection_of, interceptors
 from outbox.settings import check_schema
+from outbox.store.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.telemetry import tracing as otel
 
 if TYPE_CHECKING:
-    from outbox.postgres.drivers import AsyncCaller
+    from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
-_MAX_EVENTS = 1000  # PostgreSQL allows 65,535 parameters per statement
+_log = logging.getLogger("outbox.writer")
+
+_MAX_EVENTS = 1000  # asyncpg allows 32,767 parameters per statement
+#: The schemas that have been compared with OUTBOX_SCHEMA.
+_compared_schemas: set[str] = set()
 
 
 class Writer:
     """Records events into one outbox. `outbox.record` and `outbox.record_async` use a default ``Writer()``.
 
     Args:
-        schema: Schema of the outbox table.
+        schema: Schema of the outbox table. ``OUTBOX_SCHEMA`` does not change it; a mismatch is logged once.
         max_payload_bytes: Maximum encoded payload size. Redis holds every published event in memory.
 
     Raises:
@@ -52,17 +51,18 @@ class Writer:
         self.schema = check_schema(schema)
         self.max_payload_bytes = max_payload_bytes
 
-    def record(self, session: Caller, *events: Event) -> None:
+    def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.
 
         Args:
-            session: A SQLAlchemy Session or Connection, a psycopg 3 connection, or ``django.db.connection``.
+            session: A SQLAlchemy Session or Connection, or a psycopg 3, psycopg2 or Django connection. A Session is
+                flushed first, except inside its flush hooks.
 
         Raises:
             InvalidEvent: An event is too large, two share an ID, or there are more than 1,000. Nothing was sent to the
                 database.
             NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
-            SettingsError: The database is not PostgreSQL.
+            SettingsError: The database is not PostgreSQL, or a Session has several databases and no default.
             SchemaError: The schema has no outbox; the message names the command to run. As after any PostgreSQL error,
                 the transaction must be rolled back.
         """
@@ -71,35 +71,54 @@ class Writer:
         if not rows:
             return
         if isinstance(session, SESSIONS):
-            session.flush()
-        with MissingTablesTranslator(
-            "outbox", self.schema
-        ):  # excludes the flush, which may hit missing application tables
-            if isinstance(connection, psycopg.Connection):
-                connection.execute(store.insert(self.schema, len(rows)), _parameters(rows))
-                return
-            # SQLAlchemy's overhead exceeds the insert itself, so bypass it unless it has to translate the schema.
-            mapped = connection.get_execution_options().get("schema_translate_map")
-            if connection.dialect.driver == "psycopg" and not mapped:
-                connection.exec_driver_sql(store.insert(self.schema, len(rows)), tuple(_parameters(rows)))
-                return
-            try:
-                connection.execute(store.insert_expression(self.schema, rows))
-            except SQLAlchemyError as error:  # the dialect is checked late because a rehearsal accepts any database
-                if connection.dialect.name == "postgresql":
-                    raise
-                raise SettingsError(f"record needs PostgreSQL, not {connection.dialect.name}") from error
+            drivers.flush(session)
+        intercepted = interceptors and _intercept(session, connection, events, rows)
+        if isinstance(connection, psycopg.Connection):
+            with self._writing():
+                connection.execute(insert(self.schema, len(rows)), insert_parameters(rows))
+        elif not drivers.is_postgresql(connection):
+            if not intercepted:
+                raise drivers.other_database_error(session, connection, "record")
+        elif isinstance(connection, Connection):
+            self._insert_with_sqlalchemy(connection, rows)
+        else:
+            with self._writing(), connection.cursor() as cursor:
+                cursor.execute(insert(self.schema, len(rows), "psycopg2"), insert_parameters(rows, "psycopg2"))
 
     async def record_async(self, session: AsyncCaller, *events: Event) -> None:
-        """`record` for an AsyncSession, AsyncConnection or psycopg 3 AsyncConnection."""
-        if not isinstance(session, psycopg.AsyncConnection):
-            await run_sync(session, "record_async", lambda sync: self.record(sync, *events))
+        """`record` for a SQLAlchemy AsyncSession or AsyncConnection, or an async psycopg 3 or asyncpg connection."""
+        if not drivers.is_async_driver(session):
+            await drivers.run_sync(session, "record_async", lambda sync: self.record(sync, *events))
             return
+        connection: Any = session
         rows = self._rows(events)
-        refuse_autocommit(session)
-        if rows:
-            with MissingTablesTranslator("outbox", self.schema):
-                await session.execute(store.insert(self.schema, len(rows)), _parameters(rows))
+        drivers.refuse_async_autocommit(connection)
+        if not rows:
+            return
+        if interceptors:
+            _intercept(session, connection, events, rows)
+        with self._writing():
+            if isinstance(connection, psycopg.AsyncConnection):
+                await connection.execute(insert(self.schema, len(rows)), insert_parameters(rows))
+            else:
+                await connection.execute(insert(self.schema, len(rows), "asyncpg"), *insert_parameters(rows, "asyncpg"))
+
+    def _insert_with_sqlalchemy(self, connection: Connection, rows: list[tuple[Any, ...]]) -> None:
+        driver = connection.dialect.driver
+        translated = connection.get_execution_options().get("schema_translate_map")
+        with self._writing(translated and translated.get(self.schema)):
+            if driver in DRIVERS and not translated:  # compiling an expression costs more than the insert itself
+                parameters = tuple(insert_parameters(rows, driver))
+                connection.exec_driver_sql(insert(self.schema, len(rows), driver), parameters)
+            else:
+                connection.execute(insert_expression(self.schema, rows))
+
+    def _writing(self, translated_schema: str | None = None) -> MissingTablesTranslator:
+        """Return the context for the INSERT. It excludes the flush, which may hit missing application tables."""
+        schema = translated_schema or self.schema
+        if schema not in _compared_schemas:
+            _compare_with_environment(schema)
+        return MissingTablesTranslator("outbox", schema)
 
     def _rows(self, events: tuple[Event, ...]) -> list[tuple[Any, ...]]:
         if len(events) > _MAX_EVENTS:
@@ -138,8 +157,22 @@ def _default_time(event_id: uuid.UUID) -> datetime | None:
     return None if bits >> 76 & 15 == 7 and bits >> 62 & 3 == 2 else datetime.now(UTC)
 
 
-def _parameters(rows: list[tuple[Any, ...]]) -> list[Any]:
-    return [value for row in rows for value in (*row[:-1], Jsonb(row[-1]) if row[-1] else None)]
+def _intercept(session: object, connection: object, events: tuple[Event, ...], rows: list[tuple[Any, ...]]) -> bool:
+    """Pass the events to every interceptor, and return whether any covers the connection."""
+    covered = [interceptor.record(session, connection, events, rows) for interceptor in tuple(interceptors)]
+    return any(covered)
+
+
+def _compare_with_environment(schema: str) -> None:
+    """Warn if a relay with this process's environment would read another schema."""
+    _compared_schemas.add(schema)
+    configured = os.environ.get("OUTBOX_SCHEMA", "").strip().strip("\"'")
+    if configured and configured != schema:
+        _log.warning(
+            "OUTBOX_SCHEMA is %r, but events are being recorded in schema %r, where that relay will not find them; "
+            "record them with outbox.Writer(schema=%r), or run a relay for %r",
+            configured, schema, configured, schema, extra={"action": "schema_mismatch"},
+        )  # fmt: skip
 
 
 _default = Writer()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
-import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy.dialects import postgresql
 
 from outbox.envelope import (
     LIFO,
@@ -22,45 +20,32 @@ from outbox.envelope import (
     decode_json,
     is_queue,
 )
-
-#: Matches the writer's psycopg statement and captures its columns.
-_BY_PSYCOPG = re.compile(r'INSERT INTO "[^"]+"."outbox" \("(event_id.*?)"\) VALUES ')
+from outbox.postgres.drivers import interceptors
+from outbox.postgres.schema import COLUMNS
 
 
 @contextmanager
 def capture_events(target: sqlalchemy.Connection, recorded: list[Event]) -> Iterator[None]:
     """Append the events recorded on `target` to `recorded`. Databases other than PostgreSQL skip the insert."""
-
-    def seen(connection: Any, statement: Any, several: Any, parameters: Any, options: Any) -> Any:
-        if not isinstance(statement, sqlalchemy.Insert) or not {"xid", "event_id"} <= set(statement.table.c.keys()):
-            return statement, several, parameters
-        recorded.extend(_events(statement))
-        if connection.dialect.name == "postgresql":
-            return statement, several, parameters
-        return sqlalchemy.select(sqlalchemy.null()), [], {}
-
-    def sent(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> None:
-        if found := _BY_PSYCOPG.match(statement):
-            columns = found[1].split('", "')
-            for at in range(0, len(parameters), len(columns)):
-                row = dict(zip(columns, parameters[at : at + len(columns)], strict=True))
-                recorded.append(_event(row | {"headers": row["headers"] and row["headers"].obj}))
-
-    sqlalchemy.event.listen(target, "before_execute", seen, retval=True)
-    sqlalchemy.event.listen(target, "before_cursor_execute", sent)
+    interceptors.append(recorder := _Recorder(target, recorded))
     try:
         yield
     finally:
-        sqlalchemy.event.remove(target, "before_execute", seen)
-        sqlalchemy.event.remove(target, "before_cursor_execute", sent)
+        interceptors.remove(recorder)
 
 
-def _events(statement: sqlalchemy.Insert) -> Iterator[Event]:
-    """Yield the events in the writer's SQLAlchemy INSERT."""
-    values = statement.compile(dialect=postgresql.dialect()).params  # type: ignore[no-untyped-call]  # untyped API
-    for n in itertools.takewhile(lambda n: f"event_id_m{n}" in values, itertools.count()):
-        row = {name.removesuffix(f"_m{n}"): value for name, value in values.items() if name.endswith(f"_m{n}")}
-        yield _event(row)
+@dataclass(eq=False)
+class _Recorder:
+    target: sqlalchemy.Connection
+    recorded: list[Event]
+
+    def record(self, session: object, connection: object, events: object, rows: Sequence[tuple[Any, ...]]) -> bool:
+        if connection is self.target:
+            self.recorded += [_event(dict(zip(COLUMNS, row, strict=True))) for row in rows]
+        return connection is self.target
+
+    def claim(self, session: object, connection: object, key: object) -> None:
+        return None
 
 
 def _event(row: dict[str, Any]) -> Event:

@@ -12,7 +12,8 @@ other languages can read a stream without this library. Absent and default value
 | ``version`` | version of the key's entity, a decimal integer | no version |
 | ``datacontenttype`` | media type of ``data`` | ``application/json`` |
 | ``time`` | time of occurrence, RFC 3339 | the timestamp in a UUIDv7 ID |
-| ``source`` | the producer, a URI reference | no source |
+| ``source`` | the producer, a URI reference | ``/outbox`` (Python consumers receive ``None``) |
+| ``specversion`` | CloudEvents version; never written | ``1.0`` |
 | ``batch`` | batch number and token prefix, on the batch's last entry in a stream | not the last entry |
 | (other) | headers: CloudEvents extension attributes | no headers |
 

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Generic, get_args
+from typing import TYPE_CHECKING, Any, Generic, get_args
 
 import msgspec
 
@@ -29,6 +29,7 @@ from outbox.envelope.validation import (
     check_topic,
     is_json,
     is_queue,
+    key_text,
     rfc3339,
     short_repr,
     to_utc,
@@ -44,6 +45,15 @@ if sys.version_info >= (3, 14):
 else:
     from uuid_utils.compat import uuid7 as uuid7
 
+if TYPE_CHECKING:
+
+    class _Key:
+        """Tells type checkers that the constructor accepts more types than the attribute has."""
+
+        def __get__(self, instance: object, owner: object) -> str | None: ...
+
+        def __set__(self, instance: object, value: str | int | uuid.UUID | None) -> None: ...
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
@@ -55,7 +65,8 @@ class Event:
         payload: Any JSON value, dataclass, msgspec Struct, pydantic model or pydantic dataclass; or bytes with
             `content_type`. Pydantic serializes its own objects, in JSON mode and with aliases. The encoded bytes are
             stored and delivered unchanged. Integers are exact, as are Decimals, which become JSON strings.
-        key: The entity concerned, such as an account. Events with the same key are published in commit order.
+        key: The entity concerned, such as an account. Events with the same key are published in commit order. An
+            integer or UUID is converted to a string.
         version: The entity's version after the change, 0 to 2**63-1. Lets consumers skip stale events.
         id: Defaults to a UUIDv7 generated on construction, so retries with this object keep the ID. In a handler, use
             `Envelope.derived_id`.
@@ -73,7 +84,10 @@ class Event:
     topic: str
     type: str
     payload: Any
-    key: str | None = None
+    if TYPE_CHECKING:
+        key: _Key = _Key()
+    else:
+        key: str | int | uuid.UUID | None = None
     version: int | None = None
     id: uuid.UUID = field(default_factory=uuid7)
     time: datetime | None = None
@@ -88,7 +102,11 @@ class Event:
         check_topic(self.topic)
         check_text("type", self.type)
         if self.key is not None:
-            check_text("key", self.key)
+            if not isinstance(key := key_text(self.key), str):
+                raise InvalidEvent("key", f"must be a string, integer or UUID, got {type(key).__name__}")
+            check_text("key", key)
+            if key is not self.key:
+                object.__setattr__(self, "key", key)
         if self.source is not None:
             check_text("source", self.source)
         if self.version is not None:

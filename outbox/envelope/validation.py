@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import uuid
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Final, Literal
+from decimal import Decimal
+from typing import Any, Final, Literal
 
 from outbox.errors import InvalidEvent
 
@@ -98,6 +100,15 @@ def is_json(content_type: str) -> bool:
 def short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
+
+
+def key_text(key: Any) -> Any:
+    """Return an integer or UUID key in its canonical text form, and any other value unchanged."""
+    if type(key) is str or isinstance(key, uuid.UUID):
+        return str(key)
+    if isinstance(key, int) and not isinstance(key, bool):
+        return str(Decimal(key))  # str() would use an enum's name, and raises above 4,300 digits
+    return key
 
 
 def check_text(name: str, value: str) -> None:

@@ -4,6 +4,7 @@
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
+- `django_flush`: Cleanup of our tables between Django's tests.
 - `schema`: The migration runner and revision checks.
 - `caller_migration`: Migrations inside the caller's transaction.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.

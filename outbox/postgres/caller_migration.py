@@ -55,10 +55,15 @@ def _revision(connection: Connection | psycopg.Connection[Any], branch: schemas.
     return revision
 
 
-def _execute(connection: Connection | psycopg.Connection[Any], statement: str, rows: bool = True) -> Any:
+def _execute(connection: Any, statement: str, rows: bool = True) -> Any:
     result: Any
     if isinstance(connection, psycopg.Connection):
         result = connection.cursor(row_factory=tuple_row).execute(statement.encode())
-    else:  # portable across drivers: one statement at a time, without placeholder parsing
+    elif isinstance(connection, Connection):  # portable: one statement at a time, without placeholder parsing
         result = connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    else:
+        from psycopg2.extensions import cursor  # the connection's own cursor class may return dicts
+
+        result = connection.cursor(cursor_factory=cursor)
+        result.execute(statement)
     return [tuple(row) for row in result.fetchall()] if rows else None

@@ -1,29 +1,34 @@
-"""Access the caller's transaction on SQLAlchemy, psycopg (both sync and async) and Django connections."""
+"""Access the caller's transaction on SQLAlchemy, Django, psycopg 3, psycopg2 and asyncpg connections.
+
+Django, psycopg2 and asyncpg are optional, so they are never imported here.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 import psycopg
 from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection
-from sqlalchemy.exc import ProgrammingError
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
-from outbox.errors import NoTransaction
+from outbox.errors import NoTransaction, SettingsError
 from outbox.postgres import schema as schemas
+from outbox.postgres.django_flush import extend_flush_in_tests
 
 if TYPE_CHECKING:
+    import sqlite3
+
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
-    AsyncCaller: TypeAlias = (
-        AsyncSession | async_scoped_session[AsyncSession] | AsyncConnection | psycopg.AsyncConnection[Any]
-    )
+    from outbox.envelope import Event
 
 
 class DjangoConnection(Protocol):
-    """``django.db.connection``, or one of ``django.db.connections``. Django itself is not imported."""
+    """``django.db.connection``, or one of ``django.db.connections``."""
 
     in_atomic_block: bool
 
@@ -32,49 +37,154 @@ class DjangoConnection(Protocol):
     def validate_no_broken_transaction(self) -> None: ...
 
 
-Caller: TypeAlias = Session | scoped_session[Session] | Connection | psycopg.Connection[Any] | DjangoConnection
+class Psycopg2Connection(Protocol):
+    """A psycopg2 connection."""
+
+    def get_transaction_status(self) -> int: ...
+
+
+class AsyncpgConnection(Protocol):
+    """An asyncpg connection, or one acquired from its pool."""
+
+    def is_in_transaction(self) -> bool: ...
+
+
+Caller: TypeAlias = (
+    Session | scoped_session[Any] | Connection | psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
+)
+if TYPE_CHECKING:
+    #: sqlite3 works only inside `outbox.testing.capture`.
+    SyncCaller: TypeAlias = Caller | sqlite3.Connection
+    AsyncCaller: TypeAlias = (
+        AsyncSession | async_scoped_session[Any] | AsyncConnection | psycopg.AsyncConnection[Any] | AsyncpgConnection
+    )
+
+
+class Interceptor(Protocol):
+    """Observes writes for `outbox.testing` and `consumer.testing`, and stands in for PostgreSQL on other databases.
+
+    `session` is the caller's argument, and `connection` is its SQLAlchemy or driver connection.
+    """
+
+    def record(self, session: Any, connection: Any, events: Sequence[Event], rows: Sequence[tuple[Any, ...]]) -> bool:
+        """Observe events before they are inserted, and return whether this interceptor covers the connection."""
+
+    def claim(self, session: Any, connection: Any, key: object) -> bool | None:
+        """Return whether an idempotency key is new, or None to decline. Not called on PostgreSQL."""
+
+
+#: Process-wide, because test clients call the application in other threads. Empty in production.
+interceptors: list[Interceptor] = []
+
 SESSIONS = (Session, scoped_session)
 _T = TypeVar("_T")
-_NO_TABLE = psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName
+_NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 
 
-def connection_of(session: Caller, function: str) -> Connection | psycopg.Connection[Any]:
-    """Return the session's connection without executing a statement.
+def connection_of(session: SyncCaller, function: str) -> Any:
+    """Return the SQLAlchemy Connection or the driver connection of `session`, without executing a statement.
 
     Args:
         function: The calling function's name, for error messages.
 
     Raises:
         NoTransaction: The connection is in autocommit mode.
+        SettingsError: A Session has several databases and no default.
         TypeError: The session type is not supported.
     """
-    if hasattr(session, "in_atomic_block"):
-        session = _unwrap_django(session, function)
-    if isinstance(session, psycopg.Connection):
-        refuse_autocommit(session)
-        return session
-    if not isinstance(session, (*SESSIONS, Connection)):
+    connection: Any = _unwrap_django(session) if hasattr(session, "in_atomic_block") else session
+    if isinstance(connection, psycopg.Connection):
+        refuse_autocommit(connection)
+        return connection
+    if isinstance(connection, SESSIONS):
+        connection = _session_connection(connection, function)
+    if isinstance(connection, Connection):
+        if connection.dialect.name != "sqlite":
+            refuse_autocommit(connection.connection.dbapi_connection)
+            return connection
+        if not connection.in_transaction():  # as the INSERT would; an application's hook may send the BEGIN
+            connection.begin()
+        _refuse_sqlite_autocommit(connection.connection.driver_connection)
+    elif is_instance(connection, "psycopg2.extensions", "connection"):
+        refuse_autocommit(connection)
+    elif is_instance(connection, "sqlite3", "Connection"):
+        if interceptors:
+            _refuse_sqlite_autocommit(connection)
+    elif connection is session:
         raise TypeError(
-            f"{function} takes a SQLAlchemy Session or Connection, a psycopg connection, or Django's, not "
+            f"{function} takes a SQLAlchemy Session or Connection, or a psycopg, psycopg2 or Django connection, not "
             f"{type(session).__name__}" + (f"; use `await {function}_async(…)`" if _is_async(session) else "")
         )
-    connection = session if isinstance(session, Connection) else session.connection()
-    refuse_autocommit(connection.connection.dbapi_connection)
     return connection
 
 
-def _unwrap_django(django: Any, function: str) -> psycopg.Connection[Any]:
+def _session_connection(session: Session | scoped_session[Any], function: str) -> Connection:
+    """Return the connection of the default bind or, if there is none, of the only PostgreSQL database in ``binds``."""
+    try:
+        return session.connection()
+    except UnboundExecutionError:
+        actual = session() if isinstance(session, scoped_session) else session
+        # SQLAlchemy 2.1 made `binds` public.
+        binds = set((getattr(actual, "binds", None) or getattr(actual, "_Session__binds", {})).values())
+        if not binds:
+            raise
+    candidates = {bind for bind in binds if bind.dialect.name == "postgresql"} or binds
+    if len(candidates) > 1:
+        raise SettingsError(
+            f"{function} cannot choose among the Session's {len(candidates)} engines; set the Session's `bind`, or "
+            "flush and pass `session.connection(bind_arguments={'mapper': YourModel})`"
+        )
+    return session.connection(bind_arguments={"bind": candidates.pop()})
+
+
+def _unwrap_django(django: Any) -> Any:
     """Return the driver connection, after Django's checks for the wrong thread and for a broken atomic block."""
     django.validate_no_broken_transaction()
+    extend_flush_in_tests(django)
     with django.cursor() as cursor:
         # A psycopg connection's `connection` is itself, so this also unwraps the proxy from `consumer.django`.
-        found = getattr(cursor.connection, "connection", None)
-    if not isinstance(found, psycopg.Connection):
-        raise TypeError(
-            f"{function} needs Django on PostgreSQL by psycopg 3, not {type(cursor.connection).__module__}; "
-            "Django prefers psycopg 3 where it is installed"
-        )
-    return found
+        return getattr(cursor.connection, "connection", cursor.connection)
+
+
+def is_instance(value: object, module: str, name: str) -> bool:
+    """`isinstance` for a class of an optional module, which is not imported."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def is_postgresql(connection: Any) -> bool:
+    """Return whether a result of `connection_of` is connected to PostgreSQL."""
+    if isinstance(connection, Connection):
+        return connection.dialect.name == "postgresql"
+    return isinstance(connection, psycopg.Connection) or is_instance(connection, "psycopg2.extensions", "connection")
+
+
+def is_sqlite(session: Any) -> bool:
+    """Return whether a `SyncCaller` uses SQLite, whether or not it is in a transaction."""
+    if isinstance(session, SESSIONS):
+        session = _session_connection(session, "migrate")
+    name = session.dialect.name if isinstance(session, Connection) else getattr(session, "vendor", None)
+    return name == "sqlite" or is_instance(session, "sqlite3", "Connection")
+
+
+def other_database_error(session: object, connection: Any, function: str) -> Exception:
+    """Build the error for a database other than PostgreSQL."""
+    hint = "; in tests, use outbox.testing.capture()" if is_sqlite(connection) else ""
+    if isinstance(connection, Connection):
+        return SettingsError(f"{function} needs PostgreSQL, not {connection.dialect.name}{hint}")
+    needed = "PostgreSQL" if connection is session else "Django on PostgreSQL"
+    return TypeError(f"{function} needs {needed}, not {type(connection).__module__}{hint}")
+
+
+def flush(session: Session | scoped_session[Any]) -> None:
+    """Flush the Session, unless the caller is one of its flush hooks, where a flush would raise."""
+    actual = session() if isinstance(session, scoped_session) else session
+    if not getattr(actual, "_flushing", False):  # SQLAlchemy has no public equivalent
+        actual.flush()
+
+
+def is_async_driver(session: object) -> bool:
+    """Return whether `session` is a psycopg 3 AsyncConnection or an asyncpg connection."""
+    return isinstance(session, psycopg.AsyncConnection) or is_instance(session, "asyncpg", "Connection")
 
 
 async def run_sync(session: AsyncCaller, function: str, work: Callable[[Any], _T]) -> _T:
@@ -87,10 +197,11 @@ async def run_sync(session: AsyncCaller, function: str, work: Callable[[Any], _T
 
     if not isinstance(session, AsyncConnection | AsyncSession | async_scoped_session):
         raise TypeError(
-            f"{function} takes a SQLAlchemy AsyncSession or AsyncConnection, or a psycopg AsyncConnection, not "
-            f"{type(session).__name__}"
+            f"{function} takes a SQLAlchemy AsyncSession or AsyncConnection, a psycopg AsyncConnection or an asyncpg "
+            f"connection, not {type(session).__name__}"
         )
-    return await (session() if isinstance(session, async_scoped_session) else session).run_sync(work)
+    result: _T = await (session() if isinstance(session, async_scoped_session) else session).run_sync(work)
+    return result
 
 
 def refuse_autocommit(connection: Any) -> None:
@@ -99,18 +210,39 @@ def refuse_autocommit(connection: Any) -> None:
     Raises:
         NoTransaction: It is in autocommit mode and has no explicit transaction open.
     """
-    if getattr(connection, "autocommit", False) in (
-        False,
-        -1,
-    ):  # -1: sqlite3's legacy mode, which begins transactions implicitly (rehearsals)
+    if getattr(connection, "autocommit", False) in (False, -1):  # -1: sqlite3's legacy transaction control
         return
     info = getattr(connection, "info", None)
-    if info is not None and getattr(info, "transaction_status", None) == TransactionStatus.INTRANS:
-        return
-    raise NoTransaction(
-        "the connection is in autocommit mode, so this would not be part of the business transaction; "
-        "begin one (psycopg: `with connection.transaction()`, Django: `with transaction.atomic()`)"
+    if info is None or getattr(info, "transaction_status", None) != TransactionStatus.INTRANS:
+        raise _autocommit_error()
+
+
+def refuse_async_autocommit(connection: Any) -> None:
+    """`refuse_autocommit` for psycopg 3 or asyncpg, which always autocommits outside an explicit transaction."""
+    if isinstance(connection, psycopg.AsyncConnection):
+        refuse_autocommit(connection)
+    elif not connection.is_in_transaction():
+        raise _autocommit_error()
+
+
+def _refuse_sqlite_autocommit(connection: Any) -> None:
+    mode = getattr(connection, "autocommit", -1)
+    if not connection.in_transaction and (mode is True or (mode == -1 and connection.isolation_level is None)):
+        raise _autocommit_error()
+
+
+def _autocommit_error() -> NoTransaction:
+    return NoTransaction(
+        "the connection is in autocommit mode, so this would not be part of the business transaction; begin one "
+        "(psycopg and asyncpg: `connection.transaction()`, psycopg2: `autocommit = False`, "
+        "Django: `with transaction.atomic()`)"
     )
+
+
+def sqlstate(error: BaseException | None) -> str | None:
+    """Return the SQLSTATE of any driver's error, which SQLAlchemy may have wrapped."""
+    cause = error.orig if isinstance(error, DBAPIError) else error
+    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
 class MissingTablesTranslator:
@@ -131,10 +263,9 @@ class MissingTablesTranslator:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        cause = error.orig if isinstance(error, ProgrammingError) else error
-        if isinstance(cause, _NO_TABLE):
+        if error is not None and sqlstate(error) in _NO_TABLE:
             raise schemas.missing_tables_error(self.branch, self.schema) from error
 
 
 def _is_async(session: object) -> bool:
-    return type(session).__name__.startswith("Async") or type(session).__name__ == "async_scoped_session"
+    return is_async_driver(session) or type(session).__name__.lower().startswith("async")

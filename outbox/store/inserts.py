@@ -7,31 +7,53 @@ IDs of another cluster.
 
 from __future__ import annotations
 
+import json
+import uuid
+from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, LiteralString
 
+import psycopg
 from psycopg import sql
+from psycopg.types.json import Jsonb
 
 from outbox.postgres.schema import COLUMNS
 
 if TYPE_CHECKING:
     import sqlalchemy
 
+#: The drivers that `insert` supports, by their names in SQLAlchemy.
+DRIVERS = frozenset(["psycopg", "psycopg2", "asyncpg"])
+_CASTS = {"event_id": "::text::uuid", "headers": "::text::jsonb"}
+
 
 @lru_cache(maxsize=256)
-def insert(schema: str, events: int) -> LiteralString:
-    """Return the writer's psycopg INSERT for `events` rows of `COLUMNS`.
+def insert(schema: str, events: int, driver: str = "psycopg") -> LiteralString:
+    """Return the INSERT for `events` rows of `COLUMNS`, with the placeholders of psycopg, psycopg2 or asyncpg.
 
     Cached, because composing it takes as long as a round trip.
     """
-    row = sql.SQL("({})").format(sql.SQL(", ").join([sql.Placeholder()] * len(COLUMNS)))
+    values = ["%s"] * (events * len(COLUMNS))
+    if driver == "asyncpg":
+        values = [f"${n + 1}{_CASTS.get(COLUMNS[n % len(COLUMNS)], '')}" for n in range(len(values))]
+    rows = (", ".join(values[at : at + len(COLUMNS)]) for at in range(0, len(values), len(COLUMNS)))
     statement = sql.SQL("INSERT INTO {} ({}) VALUES {}").format(
         sql.Identifier(schema, "outbox"),
         sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
-        sql.SQL(", ").join([row] * events),
+        sql.SQL(", ".join(f"({row})" for row in rows)),
     )
     return statement.as_string(None)
+
+
+def insert_parameters(rows: Sequence[tuple[Any, ...]], driver: str = "psycopg") -> list[Any]:
+    """Return the parameters of `insert`.
+
+    psycopg2 and asyncpg receive IDs and headers as text, so the application's adapters and codecs do not affect them.
+    """
+    if driver == "psycopg":
+        return [value for row in rows for value in (*row[:-1], Jsonb(row[-1]) if row[-1] else None)]
+    return [value for row in rows for value in (str(row[0]), *row[1:-1], json.dumps(row[-1]) if row[-1] else None)]
 
 
 def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchemy.Insert:
@@ -42,3 +64,13 @@ def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchem
 
     values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
     return sqlalchemy.insert(outbox_table(schema)).inline().values(values)
+
+
+def count_rows(connection: psycopg.Connection[Any], ids: list[uuid.UUID]) -> Counter[uuid.UUID]:
+    """Count the committed rows with each ID in every outbox of the database. Scans the tables, so only for tests."""
+    schemas = "SELECT schemaname FROM pg_tables WHERE tablename = 'outbox_schema_version'"
+    counts: Counter[uuid.UUID] = Counter()
+    for (schema,) in connection.execute(schemas).fetchall():
+        query = sql.SQL("SELECT event_id FROM {} WHERE event_id = ANY(%s)").format(sql.Identifier(schema, "outbox"))
+        counts.update(event_id for (event_id,) in connection.execute(query, (ids,)))
+    return counts

@@ -28,7 +28,7 @@ from outbox import NoTransaction, SchemaError, SettingsError
 from outbox.errors import InvalidKey
 from outbox.postgres import connections, schema
 from tests.support.bouncer import Bouncer
-from tests.support.drivers import ASYNC, SYNC, Doing, dialect, opened, opened_async
+from tests.support.drivers import EVERY_KIND, Doing, dialect, on_every_kind, opened, run_on
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 from tests.support.wallet import deliveries, entry, stored_outcomes
@@ -63,25 +63,6 @@ async def first(doing: Doing, key: Any = "evt_1", scope: Any = SCOPE, **options:
     return first_time(doing.handle, scope, key, **options)
 
 
-def on_every_kind(scenario: Callable[..., Any]) -> Any:
-    """Run an async scenario(doing, url) with every kind of connection."""
-
-    @pytest.mark.parametrize("kind", SYNC + ASYNC)
-    def test(kind: str, url: str) -> None:
-        async def run() -> None:
-            if kind in ASYNC:
-                async with opened_async(kind, url) as handle:
-                    await scenario(Doing(kind, handle), url)
-            else:
-                with opened(kind, url) as handle:
-                    await scenario(Doing(kind, handle), url)
-
-        asyncio.run(run())
-
-    test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
-    return test
-
-
 @on_every_kind
 async def test_a_key_is_new_until_a_transaction_with_it_commits(doing: Doing, url: str) -> None:
     assert await first(doing)
@@ -113,14 +94,13 @@ BAD_KEYS: list[tuple[Any, str]] = [
     ("a\x00b", "key: must not contain control characters"),
     ("a\nb", "key: must not contain control characters"),
     ("a\ud800", "key: has a lone surrogate"),
-    (None, "key: must be a string, got NoneType"),
-    (b"evt_1", "key: must be a string, got bytes"),
-    (uuid.UUID(int=1), "key: must be a string, got UUID"),
-    (float("nan"), "key: must be a string, got float"),
-    (9007199254740993, "key: must be a string, got int"),
-    (Decimal("0.10"), "key: must be a string, got Decimal"),
-    (datetime(2026, 7, 1), "key: must be a string, got datetime"),
-    (False, "key: must be a string, got bool"),
+    (None, "key: must be a string, integer or UUID, got NoneType"),
+    (b"evt_1", "key: must be a string, integer or UUID, got bytes"),
+    (float("nan"), "key: must be a string, integer or UUID, got float"),
+    (10**5000, "key: must have 1 to 1000 characters, got 5001"),
+    (Decimal("0.10"), "key: must be a string, integer or UUID, got Decimal"),
+    (datetime(2026, 7, 1), "key: must be a string, integer or UUID, got datetime"),
+    (False, "key: must be a string, integer or UUID, got bool"),
 ]
 BAD_SCOPES: list[tuple[Any, str]] = [
     ("", "scope: must match "),
@@ -135,7 +115,7 @@ BAD_SCOPES: list[tuple[Any, str]] = [
 
 @on_every_kind
 async def test_o_66_o_67_o_68_o_71_o_72_invalid_key_is_rejected_before_any_sql(doing: Doing, url: str) -> None:
-    """The caller must format numbers, times and IDs as strings. The business row still commits."""
+    """The caller must format fractions and times as strings. The business row still commits."""
     assert await first(doing, "business")
     for key, message in BAD_KEYS:
         with pytest.raises(InvalidKey, match=message) as refused:
@@ -165,6 +145,13 @@ async def test_o_66_o_68_o_71_o_72_every_text_is_a_key_of_its_own(doing: Doing, 
     assert [await first(doing, key) for key in TEXTS] == [True] * len(TEXTS)
     await doing.commit()
     assert [await first(doing, key) for key in TEXTS] == [False] * len(TEXTS)
+
+
+@on_every_kind
+async def test_integer_and_uuid_keys_equal_their_text(doing: Doing, url: str) -> None:
+    for key in (0, -7, 2**70, uuid.uuid4()):
+        assert await first(doing, key)
+        assert not await first(doing, str(key))
 
 
 def test_ids_of_keys_are_the_same_in_every_version(url: str) -> None:
@@ -308,22 +295,13 @@ def test_failed_handler_releases_its_key(url: str, raw: bool) -> None:
 # --- connections --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", SYNC + ASYNC)
+@pytest.mark.parametrize("kind", EVERY_KIND)
 def test_autocommit_is_refused(url: str, kind: str) -> None:
-    async def refused(handle: Any) -> None:
+    async def refused(doing: Doing) -> None:
         with pytest.raises(NoTransaction, match="autocommit"):
-            await first(Doing(kind, handle))
+            await first(doing)
 
-    async def run() -> None:
-        if kind in ASYNC:
-            async with opened_async(kind, url, **options) as handle:
-                await refused(handle)
-        else:
-            with opened(kind, url, **options) as handle:
-                await refused(handle)
-
-    options: dict[str, Any] = {"autocommit": True} if "psycopg" in kind else {"isolation_level": "AUTOCOMMIT"}
-    asyncio.run(run())
+    run_on(kind, url, refused, autocommit=True)
     assert keys(url) == []
 
 

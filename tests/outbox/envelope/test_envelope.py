@@ -42,7 +42,7 @@ REFUSALS = [
     ("key", {"key": "k" * 201}, "1 to 200"),
     ("key", {"key": "a\x00b"}, "control"),
     ("key", {"key": "\ud800"}, "surrogate"),
-    ("key", {"key": 12}, "string"),
+    ("key", {"key": 1.5}, "string"),
     ("source", {"source": "a\tb"}, "control"),
     ("source", {"source": ""}, "1 to 200"),
     ("version", {"version": -1}, "between 0 and"),

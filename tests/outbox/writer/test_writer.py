@@ -20,28 +20,8 @@ from sqlalchemy.pool import NullPool
 from outbox import InvalidEvent, NoTransaction, Writer, record, record_async
 from outbox.envelope import uuid7
 from tests.support.bouncer import Bouncer
-from tests.support.drivers import ASYNC, SYNC, Doing, dialect, opened, opened_async
+from tests.support.drivers import ASYNC, SYNC, Doing, dialect, on_every_kind, opened, opened_async
 from tests.support.recording import Account, balance, event, rows
-
-
-def on_every_kind(scenario: Callable[..., Any]) -> Any:
-    """Run an async scenario(doing, url) with every kind of connection."""
-
-    @pytest.mark.parametrize("kind", SYNC + ASYNC)
-    def test(kind: str, url: str) -> None:
-        async def run() -> None:
-            if kind in ASYNC:
-                async with opened_async(kind, url) as handle:
-                    await scenario(Doing(kind, handle), url)
-            else:
-                with opened(kind, url) as handle:
-                    await scenario(Doing(kind, handle), url)
-
-        asyncio.run(run())
-
-    test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
-    return test
-
 
 CREDIT = "UPDATE accounts SET balance = balance + {}"
 

@@ -1,0 +1,57 @@
+"""Empty the outbox and consumer tables when Django's test runner flushes a database.
+
+``TransactionTestCase`` truncates only the tables of models, so events and idempotency keys would reach the next test.
+The ``post_migrate`` signal cannot be used: ``available_apps`` and ``serialized_rollback`` suppress it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+from outbox.postgres.schema import include_object
+
+#: Tables and partitioned tables in each schema that holds one of our version tables.
+_TABLES = """
+    SELECT relname, oid::regclass::text FROM pg_class
+    WHERE relkind IN ('r', 'p') AND NOT relispartition AND has_table_privilege(oid, 'DELETE') AND relnamespace IN (
+        SELECT relnamespace FROM pg_class WHERE relname IN ('outbox_schema_version', 'consumer_schema_version')
+    )
+"""
+#: Tables that the migrations fill.
+_PRESERVED = "outbox_schema_version", "consumer_schema_version", "outbox_epoch"
+
+
+def extend_flush_in_tests(django: Any) -> None:
+    """Extend the flush of this connection's backend. Does nothing outside Django's test environment."""
+    # `mail.outbox` exists only between setup_test_environment() and teardown_test_environment().
+    if _is_testing() and django.vendor == "postgresql":
+        _extend(django.ops.__class__)
+
+
+def _is_testing() -> bool:
+    return hasattr(sys.modules.get("django.core.mail"), "outbox")
+
+
+@cache
+def _extend(operations: Any) -> None:
+    """Patch the class, because each thread of a live server has its own connection object."""
+    original = operations.execute_sql_flush
+
+    def execute_sql_flush(self: Any, sql_list: Sequence[str]) -> None:
+        original(self, [*sql_list, *(_deletions(self.connection) if _is_testing() else ())])
+
+    operations.execute_sql_flush = execute_sql_flush
+
+
+def _deletions(django: Any) -> list[str]:
+    """Return the statements that empty our tables. DELETE is faster than TRUNCATE on small partitioned tables."""
+    with django.cursor() as cursor:
+        cursor.execute(_TABLES)
+        return [
+            f"DELETE FROM {quoted}"  # noqa: S608 - quoted by PostgreSQL
+            for name, quoted in cursor.fetchall()
+            if not include_object(None, name, "table") and name not in _PRESERVED
+        ]

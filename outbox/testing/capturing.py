@@ -1,0 +1,136 @@
+"""`capture` and its result."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, overload
+
+from sqlalchemy import Connection
+
+from outbox.envelope import Event
+from outbox.errors import SettingsError
+from outbox.postgres import drivers
+from outbox.testing.trackers import DjangoTracker, ServerTracker, SQLAlchemyTracker, SQLiteTracker, Tracker, Write
+
+
+@contextmanager
+def capture(database_url: str | None = None) -> Iterator[CapturedEvents]:
+    """Collect the events and jobs that any thread records and commits within the block.
+
+    On PostgreSQL, events are also inserted as usual. On SQLite, the block replaces the outbox and the keys of
+    `consumer.first_time`, so no tables are needed.
+
+    A Session's commit, or the end of Django's outermost ``atomic`` block, counts as a commit even inside a transaction
+    that the test rolls back afterwards, as ``TestCase`` does.
+
+    Args:
+        database_url: Required only for bare psycopg 3, psycopg2 and asyncpg connections. They do not report their
+            commits, so the result is read from this database.
+    """
+    with ExitStack() as cleanup:
+        interceptor = _Capture(database_url, cleanup)
+        drivers.interceptors.append(interceptor)
+        cleanup.callback(drivers.interceptors.remove, interceptor)
+        try:
+            yield CapturedEvents(interceptor)
+        finally:
+            interceptor.freeze()
+
+
+class CapturedEvents(Sequence[Event]):
+    """The events committed so far, in recording order. It compares equal to a list of the same events."""
+
+    def __init__(self, source: _Capture) -> None:
+        self._source = source
+
+    @overload
+    def __getitem__(self, index: int) -> Event: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[Event]: ...
+
+    def __getitem__(self, index: int | slice) -> Event | list[Event]:
+        return self._source.committed()[index]
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(self._source.committed())
+
+    def __len__(self) -> int:
+        return len(self._source.committed())
+
+    def __eq__(self, other: object) -> bool:
+        return list(self) == list(other) if isinstance(other, list | tuple | CapturedEvents) else NotImplemented
+
+    def __repr__(self) -> str:
+        return repr(list(self))
+
+
+class _Capture:
+    """The `drivers.Interceptor` of one `capture` block."""
+
+    def __init__(self, database_url: str | None, cleanup: ExitStack) -> None:
+        self._database_url, self._cleanup = database_url, cleanup
+        self._lock = threading.RLock()
+        self._writes: list[Write] = []
+        self._trackers: dict[object, Tracker] = {}  # by connection, or by URL
+
+    def record(self, session: Any, connection: Any, events: Sequence[Event], rows: object) -> bool:
+        if self._is_unsupported(connection):
+            return False
+        self._track(session, connection, Write(events=tuple(events)))
+        return True
+
+    def claim(self, session: Any, connection: Any, key: object) -> bool | None:
+        if self._is_unsupported(connection):
+            return None
+        with self._lock:
+            self._refresh()
+            if any(write.key == key and write.state != "rolled back" for write in self._writes):
+                return False
+            self._track(session, connection, Write(key=key))
+            return True
+
+    def committed(self) -> list[Event]:
+        with self._lock:
+            self._refresh()
+            return [event for write in self._writes if write.state == "committed" for event in write.events]
+
+    def freeze(self) -> None:
+        """Stop following transactions, so that later commits and rollbacks do not change the result."""
+        with self._lock:
+            self._refresh()
+            self._trackers.clear()
+
+    def _refresh(self) -> None:
+        for tracker in self._trackers.values():
+            tracker.refresh()
+
+    @staticmethod
+    def _is_unsupported(connection: Any) -> bool:
+        return not (
+            drivers.is_async_driver(connection) or drivers.is_postgresql(connection) or drivers.is_sqlite(connection)
+        )
+
+    def _track(self, session: Any, connection: Any, write: Write) -> None:
+        kind: Any
+        source: Any
+        if isinstance(connection, Connection):
+            kind, source = SQLAlchemyTracker, connection
+        elif connection is not session:
+            with session.cursor() as cursor:  # `django.db.connection` is a proxy for the current thread's connection
+                kind, source = DjangoTracker, cursor.db
+        elif drivers.is_sqlite(connection):
+            kind, source = SQLiteTracker, connection
+        elif self._database_url:
+            kind, source = ServerTracker, self._database_url
+        else:
+            raise SettingsError(
+                "capture cannot observe commits on a bare PostgreSQL connection; use capture(database_url)"
+            )
+        with self._lock:
+            if source not in self._trackers:
+                self._trackers[source] = kind(source, self._cleanup)
+            self._trackers[source].add(write, session)
+            self._writes.append(write)
