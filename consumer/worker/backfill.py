@@ -19,6 +19,7 @@ from consumer.ledger.dead_letters import RESTORED
 from consumer.ledger.gaps import Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
+from outbox.postgres import isolation
 from outbox.transport import Delivery, Marker, is_queue, replay_stream, topic_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
@@ -115,7 +116,7 @@ class Backfiller:
             else:
                 letters[job_id] = DeadLetter(delivery, event, RESTORED, _JOB_ERROR, 1)
         letters = {job_id: letter for job_id, letter in letters.items() if job_id in missing}
-        with connection.transaction():
+        with isolation.transaction(connection):
             claimed = self._ledger.processed.claim(connection, letters) if letters else set()
             self._ledger.processed.mark(connection, claimed, "dead")
             self._ledger.dead_letters.insert(connection, [letters[i] for i in letters if i in claimed])
@@ -134,7 +135,7 @@ class Backfiller:
 
     def _advance(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         gaps = self._ledger.gaps
-        with connection.transaction():
+        with isolation.transaction(connection):
             if reply.done:
                 current = gaps.close(connection, gap)
             else:

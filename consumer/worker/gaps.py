@@ -20,6 +20,7 @@ from consumer.worker.backfill import Backfiller, request_for
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
+from outbox.postgres import isolation
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.transport import streams_of
@@ -120,7 +121,7 @@ class GapTracker:
             if gap.state != "skipped":
                 continue
             if self._consumer.start == "earliest":
-                with connection.transaction():
+                with isolation.transaction(connection):
                     if gaps.close(connection, gap):
                         gaps.open(connection, gap.stream, None, "late")
                 changed = True
