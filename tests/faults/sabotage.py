@@ -6,6 +6,7 @@ The proofs must detect each sabotage. A sabotaged process keeps running and prod
 from __future__ import annotations
 
 import hashlib
+import os
 import random
 import sys
 import time
@@ -25,7 +26,8 @@ from consumer.processing.runner import Runner
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.relay import Relay, loop, sealer
+from consumer.worker.takeover import Comparison
+from outbox.relay import Relay, loop, sealer, succession
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.publisher import Publisher
@@ -124,6 +126,15 @@ def applies_versions_again() -> None:
     _misread_versions(lambda version: version - 1)
 
 
+def skips_checkpoint_check() -> None:
+    """Save checkpoints, but treat every checkpoint in Redis as one that the database has."""
+
+    def of(found: Any, stored: Any, takeover_seconds: float) -> Comparison:
+        return Comparison([each for stream in found for each in stream.checkpoints], [], None, takeover_seconds)
+
+    _patch(Comparison, "of", of)
+
+
 def reads_then_writes() -> None:
     """Give the soak test a handler that loses concurrent updates."""
 
@@ -141,7 +152,7 @@ def reads_then_writes() -> None:
             row,
         )
 
-    _patch(handlers, "ledger", handlers.consumer(credit))
+    _patch(handlers, "ledger", handlers.consumer("ledger", credit))
 
 
 def polls_by_last_position() -> None:
@@ -208,6 +219,11 @@ def ignores_epochs() -> None:
     _patch(EpochTracker, "is_known", lambda *_: True)
 
 
+def ignores_lease() -> None:
+    """Take the publisher lease from any other database."""
+    _patch(succession, "judge", lambda *_: None)
+
+
 def ignores_deletions() -> None:
     """Do not republish entries that another client deleted."""
     _patch(CatchUp, "replace_missing", lambda *_: None)
@@ -220,11 +236,13 @@ RELAYS = {
     "publishes-before-it-seals": publishes_before_it_seals,
     "ignores-markers": ignores_markers,
     "ignores-epochs": ignores_epochs,
+    "ignores-lease": ignores_lease,
 }
 CONSUMERS = {
     "acknowledges-first": acknowledges_first,
     "skips-barrier": skips_barrier,
     "skips-row-check": skips_row_check,
+    "skips-checkpoint-check": skips_checkpoint_check,
     "keeps-no-ledger": keeps_no_ledger,
     "forgets-duplicates": forgets_duplicates,
     "forgets-versions": forgets_versions,
@@ -247,7 +265,7 @@ def main(names: Sequence[str]) -> None:
     if RELAYS.keys() & names:
         Relay(RelaySettings()).run()
     else:
-        Worker(handlers.ledger, ConsumerSettings()).run()
+        Worker(getattr(handlers, os.environ["SOAK_CONSUMER"]), ConsumerSettings()).run()
 
 
 if __name__ == "__main__":

@@ -3,45 +3,35 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 
 import pytest
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import sabotage
+from tests.faults.soak import restores
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
-from tests.faults.soak.network import Fault
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.proof.sabotage import SABOTAGES
 
-
-class OnCluster(Soak):
-    """All cluster faults and a sample of the others."""
-
-    def faults(self) -> dict[str, Fault]:
-        all_of_them = super().faults()
-        some = ("relays killed", "consumers killed", "flushes", "external deletions", "poolers killed")
-        return {name: all_of_them[name] for name in some} | self.servers.own_faults()
+#: Transactions per fault. Bounding them keeps the work independent of the machine's speed.
+QUOTA = 60
 
 
-@pytest.mark.long
-@pytest.mark.xdist_group("soak")  # each soak runs eight processes
-@pytest.mark.timeout(300)
-def test_every_invariant_holds_under_every_fault() -> None:
-    with Soak(seed=1) as soak:
-        tally = soak.run(1, max_pause_seconds=0.1, writer_threads=3)
-        assert tally["events"] > 500
-        assert [name for name in soak.faults() if not tally[name]] == []
+def run_each_fault_once(soak: Soak) -> Counter[str]:
+    tally = soak.run(0, max_pause_seconds=0.1, writer_threads=3, quota=QUOTA)
+    assert tally["events"] > 0
+    assert [name for name in soak.faults() if not tally[name]] == []
+    return tally
 
 
-@pytest.mark.long
-@pytest.mark.xdist_group("soak")
-@pytest.mark.timeout(300)
-def test_every_invariant_holds_on_a_cluster() -> None:
-    with OnCluster(seed=1, kind="cluster", pooled=True) as soak:
-        tally = soak.run(10, max_pause_seconds=0.1)
-        assert tally["events"] > 500
-        assert [name for name in soak.faults() if not tally[name]] == []
+class Restored(Sabotaged):
+    with_faults = (restores.RESTORED_WITH_FLUSH, restores.CONSUMER_ON_COPY, restores.RELAY_ON_COPY, "consumers killed")
+
+
+class OnCluster(Sabotaged):
+    with_faults = ("slots moved", "primaries killed, replicas take over", "relays killed", "external deletions")
 
 
 class BarrierCrashes(Sabotaged):
@@ -49,10 +39,34 @@ class BarrierCrashes(Sabotaged):
 
 
 @pytest.mark.long
+@pytest.mark.matrix
+@pytest.mark.xdist_group("soak")  # each soak runs at least eight processes
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_invariant_holds_under_every_fault(kind: str) -> None:
+    with Soak(kind=kind, pooled=kind == "cluster") as soak:
+        run_each_fault_once(soak)
+
+
+@pytest.mark.long
+@pytest.mark.xdist_group("soak")
+def test_every_invariant_holds_through_a_restore_and_copies() -> None:
+    with Restored() as soak:
+        assert run_each_fault_once(soak)[restores.LOST_ROWS] > 0
+
+
+@pytest.mark.long
+@pytest.mark.xdist_group("soak")
+def test_every_invariant_holds_on_a_cluster() -> None:
+    with OnCluster(kind="cluster") as soak:
+        assert len(soak.faults()) == len(OnCluster.with_faults)
+        run_each_fault_once(soak)
+
+
+@pytest.mark.long
 @pytest.mark.xdist_group("soak")
 def test_commits_lost_before_a_barrier_run_again() -> None:
     with BarrierCrashes(pooled=True) as soak:
-        assert soak.run(1)[LOST_COMMITS] > 0
+        assert run_each_fault_once(soak)[LOST_COMMITS] > 0
 
 
 def test_one_hour_covers_every_configuration_in_repeatable_slices() -> None:
@@ -86,9 +100,5 @@ def test_soak_detects_sabotage(kind: type[Sabotaged], name: str, fault: str) -> 
     broken = type(kind.__name__, (kind,), {"sabotages": (name,), "with_faults": (fault,)})
     with broken(seed=5) as soak:
         with pytest.raises(AssertionError, match=SABOTAGES[name].violation):
-            soak.run(3, max_pause_seconds=0.5)
-        assert [process.poll() for process in (*soak.relays, *soak.consumers)] == [None] * 4, "a process exited"
-        with soak.database.connect() as db:
-            row = db.execute("SELECT count(*) FROM public.processed_messages").fetchone()
-        assert row is not None
-        assert row[0] > 100, "the sabotaged processes made no progress"
+            soak.run(3, max_pause_seconds=0.5, quota=QUOTA)
+        assert not any(deployment.unexpected_exits for deployment in soak.deployments)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from tests.faults.sabotage import CONTROL
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
+from tests.faults.soak.restores import RELAY_ON_COPY, RESTORED_STOPPED
 from tests.faults.soak.run import BEFORE_BARRIER
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
@@ -64,6 +65,8 @@ SABOTAGES = {
     ),
     "ignores-markers": Sabotage("stream marker check", BrokenRelay, ["streams deleted unread"], _LOST),
     "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], _LOST),
+    "skips-checkpoint-check": Sabotage("the consumer's checkpoint check", BrokenConsumer, [RESTORED_STOPPED], _LOST),
+    "ignores-lease": Sabotage("the publisher lease", BrokenRelay, [RELAY_ON_COPY], "phantoms: "),
     "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: ", soak_only=True),
     "forgets-versions": Sabotage("version tracking", BrokenConsumer, _PAUSES, "outdated: ", soak_only=True),
     "reads-then-writes": Sabotage(
@@ -121,7 +124,7 @@ def by(*program: str) -> Callable[[str], str]:
 
 PROOFS = {
     "soak": by_soak,
-    "crash points": by("tests.proof.crash_points", "handle", "publish", "barrier", "--afresh", "--quick"),
+    "crash points": by("tests.proof.crash_points", "handle", "publish", "barrier", "backfill", "--afresh", "--quick"),
     "models": by("tests.proof.models", "--as-found"),
 }
 

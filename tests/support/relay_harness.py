@@ -80,11 +80,12 @@ def history_of(
     committed: Set[history.Event],
     published: Collection[history.Event],
     doubtful: Set[history.Event] = frozenset(),
+    consumer: str = "ledger",
 ) -> history.History:
-    """Build a history from the given events and the tables of `ledger`."""
+    """Build a history from the given events and the consumer's tables."""
     known = {event.id: event for events in (published, committed, doubtful) for event in events}
     done = db.execute(
-        "SELECT event_id::text FROM public.processed_messages WHERE consumer = 'ledger' AND outcome <> 'waiting'"
+        "SELECT event_id::text FROM public.processed_messages WHERE consumer = %s AND outcome <> 'waiting'", (consumer,)
     )
     effects = db.execute("SELECT event_id::text, type, key, version FROM public.effects ORDER BY number")
     return history.History(

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
+from tests.faults.soak.restores import LOST_ROWS
 from tests.faults.soak.run import KINDS, LOST_COMMITS, FaultInjectionError, Soak
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
@@ -143,10 +144,10 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool) -> int:
         print(f"\ninvariants violated; to reproduce: {part}\n{violations}")
     if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        figures = {name: tally[name] for name in ("faults", "events", "republished entries", LOST_COMMITS)}
+        figures = {name: tally[name] for name in ("faults", "events", "republished entries", LOST_COMMITS, LOST_ROWS)}
         record("soak", {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
-        print("every invariant holds: no lost, duplicated or reordered events, and no manual restarts")
+        print("every invariant holds: no lost, duplicated or reordered events, false refusals or manual restarts")
     return int(bool(violated))
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
+from collections.abc import Sequence
 
+from tests.faults.soak import restores
 from tests.faults.soak.network import Fault
 from tests.faults.soak.run import Soak
 
@@ -14,16 +15,19 @@ class Sabotaged(Soak):
     sabotages: tuple[str, ...] = ()
     with_faults: tuple[str, ...] = ()
 
-    def _broken(self) -> subprocess.Popen[bytes]:
-        return self._start("tests.faults.sabotage", *self.sabotages)
+    @property
+    def separate_database(self) -> bool:  # type: ignore[override]
+        return not set(self.with_faults).isdisjoint(restores.NAMES)
 
     def faults(self) -> dict[str, Fault]:
         return {name: fault for name, fault in super().faults().items() if name in self.with_faults}
 
 
 class BrokenConsumer(Sabotaged):
-    _consumer = Sabotaged._broken
+    def _consumer_command(self, name: str) -> Sequence[str]:
+        return "tests.faults.sabotage", *self.sabotages
 
 
 class BrokenRelay(Sabotaged):
-    _relay = Sabotaged._broken
+    def _relay_command(self) -> Sequence[str]:
+        return "tests.faults.sabotage", *self.sabotages

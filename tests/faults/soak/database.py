@@ -1,13 +1,17 @@
-"""PostgreSQL for the soak test: a server behind a proxy, an optional pooler, and standbys for failover."""
+"""PostgreSQL for the soak test: a server behind a proxy, an optional pooler, standbys and copies."""
 
 from __future__ import annotations
 
+import enum
+import itertools
 import os
 import random
+import shutil
+import subprocess
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -22,6 +26,11 @@ from tests.support.standby import base_backup, hold_back, promote
 from tests.support.waiting import eventually
 from tests.support.wal import BARRIER, crash, wal_writer_suspended
 
+_ACCOUNTS = "CREATE TABLE public.accounts (key text PRIMARY KEY, version bigint NOT NULL, balance bigint NOT NULL)"
+_TERMINATE_CLIENTS = """
+    SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'
+"""
 #: Longest wait for a barrier. The consumers may still be recovering from the previous fault.
 _BARRIER_SECONDS = 2.0
 #: Approximate: some WAL is unwritten, and an event was committed since this transaction began.
@@ -31,37 +40,47 @@ _HAS_UNFLUSHED_COMMITS = """
 """
 
 
+class CopyMethod(enum.Enum):
+    """How a database is copied to a new server."""
+
+    DUMP = enum.auto()  #: a new cluster, with other transaction IDs
+    SNAPSHOT = enum.auto()  #: the same cluster and timeline, like a disk snapshot
+    POINT_IN_TIME = enum.auto()  #: the same cluster on a new timeline
+
+
 class Database:
-    """Holds the outbox, the ledger, and the producer and consumer accounts.
+    """Holds a consumer's ledger and balances and, unless it is `separate`, the outbox and the producer's accounts.
 
     Attributes:
         url: Connection URL for relays, consumers and writers.
         server: The current primary.
-        promotions: Number of standbys promoted.
-        loss_windows: `time.monotonic` intervals in which commits did not reach the promoted standby.
+        switches: Number of times that another server became the primary.
+        loss_windows: `time.monotonic` intervals in which commits did not reach the next primary.
     """
 
-    def __init__(self, rng: random.Random, keys: int, *, name: str = "", pooled: bool = False) -> None:
+    def __init__(
+        self, rng: random.Random, keys: int, *, name: str = "", pooled: bool = False, separate: bool = False
+    ) -> None:
         self._rng, self._stack = rng, ExitStack()
         found = postgres_servers()
         self._binaries = Path(name) if "/" in name else found[name or max(found)]
         self.server = self._stack.enter_context(PostgresServer(binaries=self._binaries))
-        for branch in ("outbox", "consumer"):
-            schemas.upgrade(self.server.url, branch)  # type: ignore[arg-type]
+        self._backups = (f"backup{number}" for number in itertools.count())
+        schemas.upgrade(self.server.url, "consumer")
         with self.connect() as connection:
-            connection.execute(
-                "CREATE TABLE public.accounts (key text PRIMARY KEY, version bigint NOT NULL, balance bigint NOT NULL)"
-            )
-            connection.execute(
-                "INSERT INTO public.accounts SELECT 'k' || i, 0, 0 FROM generate_series(0, %s - 1) i", (keys,)
-            )
             connection.execute(TABLES)
+            if not separate:
+                schemas.upgrade(self.server.url, "outbox")
+                connection.execute(_ACCOUNTS)
+                connection.execute(
+                    "INSERT INTO public.accounts SELECT 'k' || i, 0, 0 FROM generate_series(0, %s - 1) i", (keys,)
+                )
         self._proxy = self._stack.enter_context(Proxy(port_of(self.server.url)))
         self.url = through(self._proxy, self.server.url)
         self._pooler = self._stack.enter_context(Bouncer(self.url, pool_size=30)) if pooled else None
         if self._pooler:
             self.url = self._pooler.through(self.url)
-        self.promotions = 0
+        self.switches = 0
         self.loss_windows: list[tuple[float, float]] = []
 
     def close(self) -> None:
@@ -75,14 +94,14 @@ class Database:
         return {
             # Kept short: detecting a silent open connection is left to the operating system.
             **connection_faults("PostgreSQL", self._proxy, self._rng, blackhole_seconds=(0.5, 3)),
-            "PostgreSQL killed": self._kill,
+            "PostgreSQL killed": self.kill,
             "backends terminated": self._terminate,
             **({"poolers killed": self._kill_pooler} if self._pooler else {}),
         }
 
     def rare_faults(self) -> dict[str, Fault]:
         """Return the faults that are rationed because each copies the data directory."""
-        if not os.access(self._binaries / "pg_basebackup", os.X_OK):
+        if not self.can_be_copied:
             return {}
         return {
             "PostgreSQL failovers, nothing lost": self._fail_over_synchronous,
@@ -110,17 +129,15 @@ class Database:
                 released.set()
                 self._proxy.cut_at(BARRIER, lambda _: None)
 
-    def _kill(self) -> None:
+    def kill(self) -> None:
+        """Kill and restart the server."""
         self.server.kill()
         time.sleep(self._rng.uniform(0, 0.5))
         self.server.start()
 
     def _terminate(self) -> None:
         with suppress(psycopg.Error), self.connect() as connection:
-            connection.execute(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
-                "WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'"
-            )
+            connection.execute(_TERMINATE_CLIENTS)
 
     def _kill_pooler(self) -> None:
         assert self._pooler is not None
@@ -148,12 +165,65 @@ class Database:
         self.loss_windows.append((begin, time.monotonic()))
 
     def _standby(self) -> PostgresServer:
-        copy = base_backup(self.server, self._binaries, "standby")
-        return self._stack.enter_context(PostgresServer(copy, binaries=self._binaries))
+        return self._start(base_backup(self.server, self._binaries, next(self._backups)))
 
     def _promote(self, standby: PostgresServer) -> None:
         self.server.kill()
         promote(standby)
-        self._proxy.redirect(port_of(standby.url))
-        self.server = standby
-        self.promotions += 1
+        self.switch_to(standby)
+
+    # --- copies ---
+
+    @property
+    def can_be_copied(self) -> bool:
+        """Whether the backup programs are installed."""
+        return all(os.access(self._binaries / name, os.X_OK) for name in ("pg_basebackup", "pg_dump", "pg_restore"))
+
+    def copy(self, method: CopyMethod) -> PostgresServer:
+        """Start a server with a writable copy of the database."""
+        if method is CopyMethod.DUMP:
+            copy = self._start(None)
+            dump = [self._binaries / "pg_dump", "--format=custom", self.server.url]
+            restore = [self._binaries / "pg_restore", "--single-transaction", "--dbname", copy.url]
+            subprocess.run(restore, input=subprocess.check_output(dump), check=True)
+        elif method is CopyMethod.SNAPSHOT:
+            directory = base_backup(self.server, self._binaries, next(self._backups))
+            (directory / "data/standby.signal").unlink()
+            copy = self._start(directory)
+        else:
+            copy = self._standby()
+            promote(copy)
+        return copy
+
+    @contextmanager
+    def temporary_copy(self, method: CopyMethod) -> Iterator[PostgresServer]:
+        copy = self.copy(method)
+        try:
+            yield copy
+        finally:
+            copy.kill()
+            shutil.rmtree(copy.data_dir)
+
+    def switch_to(self, server: PostgresServer) -> None:
+        """Kill the primary and route all clients to `server`."""
+        self.server.kill()
+        shutil.rmtree(self.server.data_dir / "data")  # bounds the disk space of a long run
+        self._proxy.redirect(port_of(server.url))
+        self.server = server
+        self.switches += 1
+
+    @contextmanager
+    def disconnected(self) -> Iterator[None]:
+        """Keep all clients of `url` disconnected during the block."""
+        self._proxy.deaf = True
+        try:
+            self._proxy.cut()
+            with self.connect() as connection:
+                eventually(lambda: connection.execute(_TERMINATE_CLIENTS).fetchone() == (0,), 60, "no client is left")
+            yield
+        finally:
+            self._proxy.deaf = False
+            self._proxy.cut()  # connections opened meanwhile have lost their first message
+
+    def _start(self, directory: Path | None) -> PostgresServer:
+        return self._stack.enter_context(PostgresServer(directory, binaries=self._binaries))

@@ -1,4 +1,4 @@
-"""The soak test's consumer, which maintains balances and records every effect."""
+"""The soak test's consumers, which maintain balances and record every effect."""
 
 from __future__ import annotations
 
@@ -56,11 +56,12 @@ def limit(event: Envelope, session: Session) -> None:
     fail_randomly()
 
 
-def consumer(credit: Handler = credit) -> Consumer:
-    made = Consumer("ledger", topics=[TOPIC], retry=Retry(attempts=1000, first_seconds=0.2, longest_seconds=1))
+def consumer(name: str, credit: Handler = credit) -> Consumer:
+    made = Consumer(name, topics=[TOPIC], retry=Retry(attempts=1000, first_seconds=0.2, longest_seconds=1))
     made.on("credited")(credit)
     made.on(LATEST, order=Order.LATEST)(limit)
     return made
 
 
-ledger = consumer()
+#: `ledger` shares the producer's database, and `billing` has its own.
+ledger, billing = consumer("ledger"), consumer("billing")

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import random
-import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from signal import SIGCONT, SIGSTOP
 from typing import Self
@@ -20,7 +22,9 @@ from outbox.embedded import redis_servers
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants
 from tests.faults.soak.network import Fault
+from tests.faults.soak.processes import Deployment, Process
 from tests.faults.soak.recorder import StreamRecorder
+from tests.faults.soak.restores import REFUSAL, RecoveryError, Restores
 from tests.faults.soak.servers import Servers
 from tests.faults.soak.topologies import Clustered, Sentinels, Single
 from tests.faults.soak.writers import KEYS, Writers
@@ -33,6 +37,20 @@ MAX_RARE_FAULTS = 2
 #: Tally keys: a fault, and the number of commits that it destroyed.
 BEFORE_BARRIER, LOST_COMMITS = "PostgreSQL killed before a barrier", "commits lost before a barrier"
 _BARRIER_ATTEMPTS = 10
+#: Settings of every process. Short intervals let each fault take effect before the next one.
+_ENVIRONMENT = {
+    "OUTBOX_BATCH_ROWS": "50",
+    "OUTBOX_TRIM_SECONDS": "1",
+    "OUTBOX_STREAM_KEEP_SECONDS": "1",
+    "OUTBOX_REDIS_TIMEOUT_SECONDS": "2",
+    "CONSUMER_REDIS_TIMEOUT_SECONDS": "2",
+    "CONSUMER_CLAIM_SECONDS": "1",
+    "CONSUMER_BATCH_SIZE": "100",
+    "CONSUMER_BLOCK_SECONDS": "0.2",
+    "CONSUMER_CHECK_SECONDS": "0.2",
+    "CONSUMER_BACKOFF_MAX_SECONDS": "0.5",
+    "CONSUMER_TAKEOVER_SECONDS": "3",
+}
 
 KINDS: dict[str, type[Servers]] = {"single": Single, "sentinel": Sentinels, "cluster": Clustered}
 
@@ -55,7 +73,12 @@ class Soak:
     Attributes:
         tally: Counts of faults and their consequences.
         ended: Set this to stop injecting faults.
+        databases, consumers: Each consumer's database and processes by its name. "ledger" shares the outbox's database.
     """
+
+    #: Also run the consumer "billing" on a separate server, which the faults in `restores` need.
+    separate_database = True
+    writers: Writers
 
     def __init__(
         self,
@@ -70,20 +93,31 @@ class Soak:
         self.tally: Counter[str] = Counter()
         self.ended = threading.Event()
         self.stall_seconds = 60.0
-        self._random, self._log = random.Random(seed), log
+        self._random = random.Random(seed)
         self._lost_commits = 0
-        self._died: list[str] = []
+        self._failed_recoveries: list[str] = []
         with ExitStack() as stack:
             self.database = Database(self._random, KEYS, name=postgres, pooled=pooled)
             stack.callback(self.database.close)
+            self.databases = {"ledger": self.database}
+            if self.separate_database:
+                self.databases["billing"] = Database(self._random, KEYS, name=postgres, pooled=pooled, separate=True)
+                stack.callback(self.databases["billing"].close)
+            self._restores = Restores(self, self._random) if self.separate_database else None
+            self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
+            self._log.touch()
+            self._log_start = self._log.stat().st_size  # earlier slices share the file
             self.servers = KINDS[kind](redis_servers()[server], self._random)
             stack.callback(self.servers.close)
             self.recorder = StreamRecorder(self.servers)
             stack.callback(self.recorder.close)
             # The harness's Redis client is unused, so pass a placeholder.
             self.harness = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
-            self.relays = [self._relay() for _ in range(2)]
-            self.consumers = [self._consumer() for _ in range(2)]
+            self.relays = Deployment(partial(self.start_relay, self.database.url, self._log), self._random)
+            self.consumers = {
+                name: Deployment(partial(self.start_consumer, name, database.url, self._log), self._random)
+                for name, database in self.databases.items()
+            }
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -94,95 +128,83 @@ class Soak:
 
     # --- processes ---
 
-    def _start(self, *command: str, **environment: str) -> subprocess.Popen[bytes]:
-        return self.harness.start(
-            *command,
-            log=self._log,
-            OUTBOX_LANES=f"{TOPIC}={self.servers.lanes}",
-            OUTBOX_BATCH_ROWS="50",
-            OUTBOX_TRIM_SECONDS="1",
-            OUTBOX_STREAM_KEEP_SECONDS="1",
-            OUTBOX_REDIS_TIMEOUT_SECONDS="2",
-            CONSUMER_REDIS_TIMEOUT_SECONDS="2",
-            CONSUMER_CLAIM_SECONDS="1",
-            CONSUMER_BATCH_SIZE="100",
-            CONSUMER_BLOCK_SECONDS="0.2",
-            CONSUMER_CHECK_SECONDS="0.2",
-            CONSUMER_BACKOFF_MAX_SECONDS="0.5",
-            **environment,
-        )
+    @property
+    def deployments(self) -> list[Deployment]:
+        return [self.relays, *self.consumers.values()]
 
-    def _relay(self) -> subprocess.Popen[bytes]:
-        return self._start("outbox", "relay")
+    def start_relay(self, database_url: str, log: Path) -> Process:
+        return self._start(self._relay_command(), database_url, log)
 
-    def _consumer(self) -> subprocess.Popen[bytes]:
-        return self._start("consumer", "run", "tests.faults.soak.handlers:ledger")
+    def start_consumer(self, name: str, database_url: str, log: Path) -> Process:
+        return self._start(self._consumer_command(name), database_url, log, SOAK_CONSUMER=name)
+
+    def _relay_command(self) -> Sequence[str]:
+        return "outbox", "relay"
+
+    def _consumer_command(self, name: str) -> Sequence[str]:
+        return "consumer", "run", f"tests.faults.soak.handlers:{name}"
+
+    def _start(self, command: Sequence[str], database_url: str, log: Path, **environment: str) -> Process:
+        environment |= {"DATABASE_URL": database_url, "OUTBOX_LANES": f"{TOPIC}={self.servers.lanes}"}
+        return self.harness.start(*command, log=log, **(_ENVIRONMENT | environment))
 
     # --- faults ---
 
     def faults(self) -> dict[str, Fault]:
         """Return the process, PostgreSQL and Redis faults by their tally key."""
-        of_servers = self.servers.faults(self.recorder)
+        of_servers = self.servers.faults(self.recorder, self._groups)
         return {
-            "relays killed": lambda: self._killed(self.relays, self._relay),
-            "consumers killed": lambda: self._killed(self.consumers, self._consumer),
-            "relays paused": lambda: self._paused(self.relays),
-            "consumers paused": lambda: self._paused(self.consumers),
+            "relays killed": self.relays.kill_one,
+            "relays paused": self.relays.pause_one,
+            "relays redeployed": self.relays.redeploy,
+            "consumers killed": lambda: self._on_consumers(Deployment.kill_one),
+            "consumers paused": lambda: self._on_consumers(Deployment.pause_one),
+            "consumers redeployed": lambda: self._on_consumers(Deployment.redeploy),
             **self.database.faults(),
             BEFORE_BARRIER: self._kill_before_barrier,
             **self.database.rare_faults(),
+            **({"consumer database killed": self.databases["billing"].kill} if self.separate_database else {}),
+            **(self._restores.faults() if self._restores else {}),
             **of_servers,
             "entries deleted unread": lambda: self._unread(of_servers["external deletions"]),
             "streams deleted unread": lambda: self._unread(of_servers["streams deleted with their markers"]),
         }
 
-    def _killed(self, processes: list[subprocess.Popen[bytes]], another: Callable[[], subprocess.Popen[bytes]]) -> None:
-        process = processes.pop(0)
-        self._check_alive(process)
-        process.kill()
-        process.wait()
-        processes.append(another())
-
-    def _check_alive(self, process: subprocess.Popen[bytes]) -> None:
-        if process.poll() is not None:
-            self._died.append(f"{process.args!r} exited unexpectedly with status {process.returncode}")
-
-    def _paused(self, processes: list[subprocess.Popen[bytes]]) -> None:
-        victim = self._random.choice(processes)
-        victim.send_signal(SIGSTOP)
-        time.sleep(self._random.uniform(0.2, 2.5))
-        victim.send_signal(SIGCONT)
+    def _on_consumers(self, fault: Callable[[Deployment], None]) -> None:
+        for consumers in self.consumers.values():
+            fault(consumers)
 
     def _kill_before_barrier(self) -> None:
         """Repeat until a commit is lost: any synchronous commit just before the kill saves the whole group."""
 
-        def signal_consumers(number: int) -> None:
-            for process in self.consumers:
-                process.send_signal(number)
-
+        consumers = self.consumers["ledger"]
         for _ in range(_BARRIER_ATTEMPTS):
-            signal_consumers(SIGSTOP)
+            consumers.send_signal(SIGSTOP)
+            self.writers.allow_more()
             time.sleep(0.7)  # builds a backlog; an event that arrives alone needs no barrier
-            if lost := self.database.kill_before_barrier(lambda: signal_consumers(SIGCONT)):
+            if lost := self.database.kill_before_barrier(partial(consumers.send_signal, SIGCONT)):
                 self._lost_commits += lost
                 return
 
     def _unread(self, fault: Fault) -> None:
         """Inject a fault while the consumers are suspended."""
-        for process in self.consumers:
-            process.send_signal(SIGSTOP)
+        for consumers in self.consumers.values():
+            consumers.send_signal(SIGSTOP)
         time.sleep(0.5)
         fault()
-        for process in self.consumers:
-            process.send_signal(SIGCONT)
+        for consumers in self.consumers.values():
+            consumers.send_signal(SIGCONT)
 
     # --- the run ---
 
-    def run(self, seconds: float, max_pause_seconds: float = 1, writer_threads: int = WRITERS) -> Counter[str]:
+    def run(
+        self, seconds: float, max_pause_seconds: float = 1, writer_threads: int = WRITERS, quota: float = math.inf
+    ) -> Counter[str]:
         """Inject faults under load for `seconds`, and each at least once. Check the invariants and return the tally.
 
         Args:
             max_pause_seconds: Longest pause between two faults.
+            quota: Maximum transactions per fault.
 
         Raises:
             AssertionError: Lists all violated invariants.
@@ -190,35 +212,42 @@ class Soak:
         """
         # Entries that the other groups have acknowledged may be trimmed before a new group exists.
         eventually(self._groups_exist, 60, "the groups of every stream", ignoring=(redis.RedisError,))
-        writers = Writers(self.database.url, writer_threads)
+        self.writers = Writers(self.database.url, writer_threads, quota)
         try:
             # A relay retains events only for groups that it has seen.
             eventually(self._groups_are_known, 60, "relays know the groups of every stream")
-            self._inject_faults(writers, seconds, max_pause_seconds)
+            self._inject_faults(seconds, max_pause_seconds)
+        except RecoveryError as error:
+            self._failed_recoveries.append(str(error))
         finally:
-            writers.stop()
-        self.check(writers)
+            self.writers.stop()
+        self._check()
         return self.tally
 
     def _all_have_servers(self) -> bool:
         """Return whether every stream has a primary. Faults have no target during a failover."""
         return all(map(self.servers.node, self.servers.streams))
 
+    @property
+    def _groups(self) -> list[str]:
+        return [*self.consumers, self.recorder.group]
+
     def _groups_exist(self) -> bool:
         for stream in self.servers.streams:
             with self.servers.client(stream) as client:
-                if len(client.xinfo_groups(stream)) < 2:
+                if len(client.xinfo_groups(stream)) < len(self._groups):
                     return False
         return True
 
     def _groups_are_known(self) -> bool:
         with self.database.connect() as db:
-            return db.execute("SELECT count(*) FROM public.outbox_group").fetchone() == (2 * len(self.servers.streams),)
+            query = "SELECT count(*) FROM public.outbox_group WHERE name = ANY (%s)"
+            return db.execute(query, (self._groups,)).fetchone() == (len(self._groups) * len(self.servers.streams),)
 
-    def _inject_faults(self, writers: Writers, seconds: float, max_pause_seconds: float) -> None:
+    def _inject_faults(self, seconds: float, max_pause_seconds: float) -> None:
         faults, rare = self.faults(), self.database.rare_faults()
         begin, names = time.monotonic(), list(faults)
-        while time.monotonic() < begin + seconds:
+        while names:
             self._random.shuffle(names)
             for name in names:
                 enough = time.monotonic() >= begin + seconds and all(self.tally[name] for name in names)
@@ -230,13 +259,16 @@ class Soak:
                     eventually(
                         self._all_have_servers, 60, "every stream has a server", ignoring=(redis.RedisError, ValueError)
                     )
+                    self.writers.wait_for_commits()
                     faults[name]()
+                except RecoveryError as error:
+                    raise RecoveryError(f"{name}: {error}") from error
                 except Exception as error:
                     raise FaultInjectionError(f"{name}: {error!r}") from error
                 self.tally[name] += 1
                 self._print_progress(
                     f"{time.monotonic() - begin:4.0f} of {seconds:.0f} s, {sum(self.tally.values())} faults, "
-                    f"{len(writers.committed)} events, {self.recorder.duplicates} republished entries; now: {name}"
+                    f"{len(self.writers.committed)} events, {self.recorder.duplicates} republished entries; now: {name}"
                 )
                 time.sleep(self._random.uniform(0.1, 1) * max_pause_seconds)
 
@@ -246,12 +278,17 @@ class Soak:
         elif sum(self.tally.values()) % 20 == 1:
             print(line, file=sys.stderr, flush=True)
 
-    def check(self, writers: Writers) -> None:
+    def _check(self) -> None:
         """Wait for the system to settle, then assert every invariant."""
-        found = Invariants(self.database, self.servers, self.recorder, writers, self.stall_seconds)
+        found = Invariants(self.databases, self.servers, self.recorder, self.writers, self.stall_seconds)
         self.tally.update(found.facts)
+        self.tally.update(self._restores.facts if self._restores else {})
         self.tally[LOST_COMMITS] = self._lost_commits
-        for process in (*self.relays, *self.consumers):
-            self._check_alive(process)
-        violations = found.violations + self._died
+        violations = self._failed_recoveries + found.violations
+        for deployment in self.deployments:
+            deployment.check_running()
+            violations += deployment.unexpected_exits
+        # Processes on copies have their own logs, so every refusal in this one is false.
+        if refusals := REFUSAL.findall(self._log.read_bytes()[self._log_start :].decode(errors="replace")):
+            violations.append(f"{len(refusals)} false refusals, such as: {refusals[0]}")
         assert not violations, "\n".join(violations)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -55,7 +56,7 @@ class Servers(ABC):
     def _connect(self, server: ValkeyServer, timeout_seconds: float = _SECONDS) -> redis.Redis:
         return redis.Redis.from_url(server.url, protocol=2, socket_timeout=timeout_seconds)
 
-    def faults(self, recorder: StreamRecorder) -> dict[str, Fault]:
+    def faults(self, recorder: StreamRecorder, groups: Sequence[str]) -> dict[str, Fault]:
         """Return the faults common to all topologies, and `own_faults`."""
 
         def on_stream(*commands: tuple[Any, ...]) -> Fault:
@@ -80,24 +81,15 @@ class Servers(ABC):
             if names := [name for name, _ in entries[:30]] + [name for name, _ in entries[30::3]]:
                 recorder.destroy(stream, ("XDEL", stream, *names))
 
-        def flush() -> None:
-            server = self._random_primary()
-            for stream in self.streams:
-                if self.node(stream) is server:
-                    recorder.destroy(stream)  # without commands, this only records the entries
-            self._command(server, "FLUSHALL")
-
         return {
-            "flushes": flush,
+            "flushes": lambda: self._flush(self._random_primary(), recorder),
             "streams deleted": on_stream(("DEL", "KEY")),
             "markers deleted": on_stream(("DEL", "MARKER")),
             "streams deleted with their markers": on_stream(("DEL", "KEY", "MARKER")),
             "external trims": on_stream(("XTRIM", "KEY", "MAXLEN", "5")),
             "external deletions": delete_entries,
             "streams of a wrong type": wrong_type,
-            "groups destroyed": lambda: on_stream(
-                ("XGROUP", "DESTROY", "KEY", self._rng.choice(("ledger", recorder.group)))
-            )(),
+            "groups destroyed": lambda: on_stream(("XGROUP", "DESTROY", "KEY", self._rng.choice(groups)))(),
             "scripts flushed": lambda: self._command(self._random_primary(), "SCRIPT", "FLUSH"),
             "Redis full": lambda: self._configure_temporarily({"maxmemory": "1mb"}, {"maxmemory": "0"}),
             "evictions": lambda: self._configure_temporarily(
@@ -109,6 +101,17 @@ class Servers(ABC):
             ),
             "Redis unable to save": self._misconf,
         } | self.own_faults()
+
+    def flush_all(self, recorder: StreamRecorder) -> None:
+        """Flush every primary that holds a stream."""
+        for server in {self.node(stream) for stream in self.streams}:
+            self._flush(server, recorder)
+
+    def _flush(self, server: ValkeyServer, recorder: StreamRecorder) -> None:
+        for stream in self.streams:
+            if self.node(stream) is server:
+                recorder.destroy(stream)  # without commands, this only records the entries
+        self._command(server, "FLUSHALL")
 
     def _random_stream(self) -> str:
         return self._rng.choice(self.streams)

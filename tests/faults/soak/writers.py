@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 import time
@@ -11,6 +12,7 @@ import psycopg
 from outbox import Event, record
 from tests.proof import history
 from tests.support.relay_harness import LATEST, TOPIC
+from tests.support.waiting import eventually
 
 KEYS = 20
 
@@ -18,21 +20,35 @@ KEYS = 20
 class Writers:
     """Threads that write until stopped.
 
+    Args:
+        quota: Transactions to run before waiting for `allow_more`. With a quota, a slow machine gets no larger backlog.
+
     Attributes:
         tried: Events whose COMMIT was sent.
         committed: Events whose COMMIT was confirmed, with its start and end (`time.monotonic`).
         connections_lost: Number of database errors.
     """
 
-    def __init__(self, database_url: str, threads: int) -> None:
+    def __init__(self, database_url: str, threads: int, quota: float = math.inf) -> None:
         self.tried: set[history.Event] = set()
         self.committed: dict[history.Event, tuple[float, float]] = {}
         self.connections_lost = 0
         self._url, self._stop = database_url, threading.Event()
+        self._quota = self._remaining = quota
         self._failures: list[BaseException] = []
         self._threads = [threading.Thread(target=self._run, args=(seed,)) for seed in range(threads)]
         for thread in self._threads:
             thread.start()
+
+    def allow_more(self) -> None:
+        """Renew the quota."""
+        self._remaining = self._quota
+
+    def wait_for_commits(self) -> None:
+        """Renew the quota and wait for a few commits, so that the next fault has events to affect."""
+        wanted = len(self.committed) + 3
+        self.allow_more()
+        eventually(lambda: len(self.committed) >= wanted, 60, "the writers commit")
 
     def stop(self) -> None:
         """Stop the threads and raise their first error that was not a database error."""
@@ -49,7 +65,11 @@ class Writers:
                 # Prepared statements are disabled for PgBouncer.
                 with psycopg.connect(self._url, connect_timeout=2, prepare_threshold=None) as connection:
                     while not self._stop.is_set():
-                        self._write(connection, rng)
+                        if self._remaining > 0:
+                            self._write(connection, rng)
+                            self._remaining -= 1  # not atomic, but the quota need not be exact
+                        else:
+                            self._stop.wait(0.02)
             except psycopg.Error:
                 self.connections_lost += 1
                 self._stop.wait(0.1)

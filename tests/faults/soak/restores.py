@@ -1,0 +1,192 @@
+"""Faults that restore, copy or move a database. The system must handle each without an operator."""
+
+from __future__ import annotations
+
+import random
+import re
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+
+from outbox import Event, record
+from outbox.embedded import PostgresServer
+from tests.faults.soak.database import CopyMethod, Database
+from tests.faults.soak.invariants import wait_until_processed
+from tests.faults.soak.network import Fault
+from tests.faults.soak.processes import Process
+from tests.support.relay_harness import TOPIC, recorded
+from tests.support.waiting import eventually
+
+if TYPE_CHECKING:
+    from tests.faults.soak.run import Soak
+
+#: Matches the log line of a relay or consumer that was refused because its database is a copy.
+REFUSAL = re.compile(r"^.*action=(?:copy|relay)_refused\b.*$", re.MULTILINE)
+
+RESTORED_STOPPED = "consumer database restored, workers stopped"
+RESTORED_RUNNING = "consumer database restored, workers running"
+RESTORED_WITH_FLUSH = "consumer database restored, Redis flushed"
+CONSUMER_ON_COPY, RELAY_ON_COPY = "consumers started on a copy", "relays started on a copy"
+CONSUMER_MOVED, OUTBOX_MOVED = "consumer database moved", "outbox database moved"
+OUTBOX_RESTORED = "outbox database restored from a dump"
+NAMES = (
+    RESTORED_STOPPED, RESTORED_RUNNING, RESTORED_WITH_FLUSH, OUTBOX_RESTORED,
+    CONSUMER_MOVED, OUTBOX_MOVED, CONSUMER_ON_COPY, RELAY_ON_COPY,
+)  # fmt: skip
+#: Tally key: acknowledged work that the restores destroyed.
+LOST_ROWS = "ledger rows lost in restores"
+_ANY_PROCESSED = """
+    SELECT EXISTS (SELECT FROM public.processed_messages WHERE consumer = %s AND event_id = ANY (%s::uuid[]))
+"""
+
+
+class RecoveryError(Exception):
+    """The system did not handle a fault as it should. This is a violation, unlike a failure to inject the fault."""
+
+
+class Restores:
+    """Injects the faults of this module into a soak test that has a separate consumer database.
+
+    Attributes:
+        facts: Counts to add to the tally.
+    """
+
+    def __init__(self, soak: Soak, rng: random.Random) -> None:
+        self._soak, self._rng = soak, rng
+        self._outbox, self._separate = soak.databases["ledger"], soak.databases["billing"]
+        self.facts: Counter[str] = Counter()
+
+    def faults(self) -> dict[str, Fault]:
+        if not self._outbox.can_be_copied:
+            return {}
+        return {
+            RESTORED_STOPPED: partial(self._restore_consumer, stopped=True),
+            RESTORED_RUNNING: partial(self._restore_consumer, stopped=False),
+            RESTORED_WITH_FLUSH: lambda: self._restore_consumer(stopped=self._rng.random() < 0.5, flush=True),
+            CONSUMER_MOVED: self._move_consumer,
+            OUTBOX_MOVED: self._move_outbox,
+            OUTBOX_RESTORED: self._restore_outbox,
+            CONSUMER_ON_COPY: self._start_consumer_on_copy,
+            RELAY_ON_COPY: self._start_relay_on_copy,
+        }
+
+    # --- restores and moves ---
+
+    def _restore_consumer(self, *, stopped: bool, flush: bool = False) -> None:
+        """Replace the separate database with a backup that lacks acknowledged events. Do not wait for the repair."""
+        backup = self._separate.copy(self._rng.choice(list(CopyMethod)))
+        self._wait_for_progress()
+        time.sleep(self._rng.uniform(0, 1.5))  # sometimes lets the relay trim what the backup lacks
+        with ExitStack() as stack:
+            if stopped:
+                stack.enter_context(self._soak.consumers["billing"].stopped())
+            self.facts[LOST_ROWS] += _ledger_rows(self._separate.server) - _ledger_rows(backup)
+            steps = [partial(self._separate.switch_to, backup)]
+            if flush:
+                steps.append(partial(self._soak.servers.flush_all, self._soak.recorder))
+            for step in self._rng.sample(steps, len(steps)):
+                step()
+
+    def _move_consumer(self) -> None:
+        with self._separate.disconnected():
+            self._separate.switch_to(self._separate.copy(CopyMethod.DUMP))
+
+    def _move_outbox(self) -> None:
+        with self._new_epoch(), self._outbox.disconnected():
+            self._outbox.switch_to(self._outbox.copy(CopyMethod.DUMP))
+
+    def _restore_outbox(self) -> None:
+        with self._new_epoch():
+            begin = time.monotonic()
+            backup = self._outbox.copy(CopyMethod.DUMP)
+            self._wait_for_progress()
+            self._outbox.switch_to(backup)
+            self._outbox.loss_windows.append((begin, time.monotonic()))
+
+    @contextmanager
+    def _new_epoch(self) -> Iterator[None]:
+        """Surround a fault after which the relay republishes every event, which would conceal earlier losses."""
+        self._wait_for_progress()
+        with self._outbox.connect() as connection:
+            events = recorded(connection)
+        for name, database in self._soak.databases.items():
+            with _recovery():
+                wait_until_processed(name, database, events, self._soak.stall_seconds)
+        yield
+        self._wait_for_progress()  # otherwise the next failover could share this fault's epoch
+
+    # --- copies ---
+
+    def _start_consumer_on_copy(self) -> None:
+        name = self._rng.choice(list(self._soak.databases))
+        with self._staging(self._soak.databases[name], self._rng.choice(list(CopyMethod))) as (staging, log):
+            before = _ledger_rows(staging)
+            self._expect_refusal(self._soak.start_consumer(name, staging.url, log), log, f"consumer {name}")
+            if taken := _ledger_rows(staging) - before:
+                raise RecoveryError(f"consumer {name} on a copy processed {taken} of production's events")
+
+    def _start_relay_on_copy(self) -> None:
+        """If the copy's events are published, the history check reports them as phantoms."""
+        # A promoted copy has a newer timeline, which a relay cannot tell from a failover.
+        with self._staging(self._outbox, self._rng.choice((CopyMethod.DUMP, CopyMethod.SNAPSHOT))) as (staging, log):
+            with psycopg.connect(staging.url) as connection:
+                record(connection, Event(topic=TOPIC, type="credited", key="staging", version=1, payload={"amount": 1}))
+            self._expect_refusal(self._soak.start_relay(staging.url, log), log, "a relay")
+
+    @contextmanager
+    def _staging(self, production: Database, method: CopyMethod) -> Iterator[tuple[PostgresServer, Path]]:
+        """Yield a copy that production has advanced beyond, and a log file."""
+        self._wait_for_progress()
+        with production.temporary_copy(method) as staging, tempfile.NamedTemporaryFile() as log:
+            self._wait_for_progress()
+            yield staging, Path(log.name)
+
+    def _expect_refusal(self, process: Process, log: Path, subject: str) -> None:
+        try:
+            self._expect(lambda: REFUSAL.search(log.read_text()), f"{subject} on a copy is refused")
+            self._wait_for_progress()
+        finally:
+            process.kill()
+            process.wait()
+
+    # --- waiting ---
+
+    def _wait_for_progress(self) -> None:
+        """Wait until every consumer has processed an event that was committed after this call."""
+        committed = self._soak.writers.committed
+        earlier = len(committed)
+        self._soak.writers.allow_more()
+
+        def processed(connection: psycopg.Connection[Any], name: str) -> bool:
+            ids = [event.id for event in list(committed)[earlier:]]
+            return connection.execute(_ANY_PROCESSED, (name, ids)).fetchone() == (True,)
+
+        for name, database in self._soak.databases.items():
+            with database.connect() as connection:
+                self._expect(partial(processed, connection, name), f"{name} processes a new event")
+
+    def _expect(self, condition: Callable[[], object], message: str) -> None:
+        with _recovery():
+            eventually(condition, self._soak.stall_seconds, message)
+
+
+@contextmanager
+def _recovery() -> Iterator[None]:
+    """Report a wait that times out as a `RecoveryError`."""
+    try:
+        yield
+    except AssertionError as error:
+        raise RecoveryError(str(error)) from None
+
+
+def _ledger_rows(server: PostgresServer) -> int:
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        [(rows,)] = connection.execute("SELECT count(*) FROM public.processed_messages")
+    return int(rows)
