@@ -8,6 +8,7 @@ Each scenario runs twice: ``naive_*`` is a typical implementation, and ``outbox_
 * `slow`      a worker that exceeds the visibility timeout
 * `losses`    Redis data loss through eviction, SIGKILL and power failure
 * `failover`  promotion of a lagging replica
+* `restores`  a restored database and a staging copy
 * `trims`     stream trimming and its effect on the reported ``lag``
 * `polling`   an outbox polled by ID
 * `runner`    the command line and the result table

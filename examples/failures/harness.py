@@ -10,7 +10,7 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Any
 
 import psycopg
 from psycopg import sql
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from examples.failures.system import EFFECT, WAIT_SECONDS, PaymentSystem, ScenarioError
 from outbox import schema as schemas
@@ -51,9 +51,10 @@ class Scenario:
 class Sandbox:
     """The database, servers and processes of one run of a scenario. All are removed afterwards."""
 
-    def __init__(self, server: str, program: Path, database_url: str, stack: ExitStack) -> None:
+    def __init__(self, server: str, program: Path, harness: Harness, stack: ExitStack) -> None:
         self.server = server
-        self._program, self._database_url, self._stack = program, database_url, stack
+        self._program, self._harness, self._stack = program, harness, stack
+        self._database_url = stack.enter_context(harness.open_database(_TEMPLATE))
 
     def start(self, **settings: str) -> ValkeyServer:
         """Start a Redis or Valkey server. Setting names use ``_`` in place of ``-``."""
@@ -69,6 +70,11 @@ class Sandbox:
     def system(self) -> PaymentSystem:
         """A payment system on a server with default settings."""
         return self.system_on(self.start())
+
+    def copy_database(self, system: PaymentSystem) -> PaymentSystem:
+        """Return a system with a copy of the database and the same Redis. The original must be unused."""
+        original = str(conninfo_to_dict(system.database_url)["dbname"])
+        return replace(system, database_url=self._stack.enter_context(self._harness.open_database(original)))
 
     def run(self, target: Callable[..., None], *arguments: object) -> BaseProcess:
         """Start a process that runs a function."""
@@ -109,11 +115,18 @@ class Harness:
     @contextmanager
     def open_sandbox(self, server: str) -> Iterator[Sandbox]:
         """Yield a sandbox for a server version, such as ``valkey9`` or ``redis8``."""
-        name = f"failures_{secrets.token_hex(4)}"
         with ExitStack() as stack:
-            self._administer("CREATE DATABASE {} TEMPLATE {}", name, _TEMPLATE)
-            stack.callback(self._administer, "DROP DATABASE {} WITH (FORCE)", name)
-            yield Sandbox(server, self.programs[server], make_conninfo(self._postgres_url, dbname=name), stack)
+            yield Sandbox(server, self.programs[server], self, stack)
+
+    @contextmanager
+    def open_database(self, template: str) -> Iterator[str]:
+        """Yield the URL of a temporary copy of a database."""
+        name = f"failures_{secrets.token_hex(4)}"
+        self._administer("CREATE DATABASE {} TEMPLATE {}", name, template)
+        try:
+            yield make_conninfo(self._postgres_url, dbname=name)
+        finally:
+            self._administer("DROP DATABASE {} WITH (FORCE)", name)
 
     def prepare(self) -> None:
         """Create the template database."""

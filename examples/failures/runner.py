@@ -15,14 +15,14 @@ from typing import NoReturn
 import psycopg
 import redis
 
-from examples.failures import crashes, failover, losses, polling, slow, trims
+from examples.failures import crashes, failover, losses, polling, restores, slow, trims
 from examples.failures.harness import Harness, Scenario, open_harness
 from examples.failures.system import ScenarioError
 from outbox.embedded import EmbeddedServerError, redis_servers
 from outbox.errors import OutboxError
 
 SCENARIOS: tuple[Scenario, ...] = tuple(
-    scenario for module in (crashes, slow, losses, failover, trims, polling) for scenario in module.SCENARIOS
+    scenario for module in (crashes, slow, losses, failover, restores, trims, polling) for scenario in module.SCENARIOS
 )
 
 

@@ -142,13 +142,22 @@ class PaymentSystem:
         finally:
             relay.close()
 
-    def consume(
+    def consume(self, *arguments: Any, **settings: Any) -> None:
+        """Run a `worker` until its group has acknowledged every entry."""
+        with self.worker(*arguments, **settings) as worker:
+            self.run_until_drained(worker)
+
+    def run_until_drained(self, worker: Worker) -> None:
+        wait_for("the worker to drain the stream", lambda: not worker.run_once() and self.is_drained())
+
+    @contextmanager
+    def worker(
         self,
         before_commit: Callable[[str], None] | None = None,
         observer: Observer | None = None,
         **settings: Any,
-    ) -> None:
-        """Run a worker until its group has acknowledged every entry.
+    ) -> Iterator[Worker]:
+        """Yield a worker that applies payments.
 
         Args:
             before_commit: Called in the handler after the payment is inserted.
@@ -165,7 +174,7 @@ class PaymentSystem:
         intervals: dict[str, Any] = {"block_seconds": 0.02, "claim_seconds": 0.05, "check_seconds": 0.05}
         worker = Worker(consumer, ConsumerSettings(**(self._urls() | intervals | settings)), observer=observer)
         try:
-            wait_for("the worker to drain the stream", lambda: not worker.run_once() and self.is_drained())
+            yield worker
         finally:
             worker.close()
 

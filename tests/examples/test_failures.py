@@ -30,6 +30,8 @@ OUTCOMES = {
     "no-aof": ("5,000 of 5,000 lost", "all 5,000 once"),
     "power-cut": ("100 of 500 lost", "all 500 once"),
     "failover": ("50 of 150 lost", "all 150 once"),
+    "restore": ("100 of 200 lost", "all 200 once"),
+    "staging": ("30 of 60 lost", "all 60 once"),
     "maxlen": ("903 of 1,006 lost", "all 1,006 once"),
     "acked": ("3 of 10 lost", "all 10 once"),
     "lag": ("1,003 / null", "1,003 / 1,003"),
