@@ -15,6 +15,8 @@ def unsettled(world: World) -> list[str]:
     found = [f"{g['name'].decode()}: {g['pending']} deliveries are pending" for g in world.groups() if g["pending"]]
     if waiting := world.one("SELECT count(*) FROM public.message_failures"):
         found.append(f"{waiting} events are in message_failures")
+    if gaps := world.one("SELECT count(*) FROM public.consumer_gaps"):
+        found.append(f"{gaps} gaps are open")
     if jobs := world.redis.zcard(f"{world.queue}:batches"):
         found.append(f"{jobs} jobs are outstanding")
     return found

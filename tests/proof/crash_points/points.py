@@ -13,7 +13,7 @@ from tests.proof.crash_points.world import World
 
 _VALUES = re.compile(r"\w*\d[\w-]*")
 #: Maximum restarts after a crash, one simulated hour apart.
-_RESTARTS = 5
+_RESTARTS = 8
 
 
 @dataclass(frozen=True, slots=True)

@@ -214,6 +214,22 @@ SCENARIOS = {
             complete_stream=False,
         ),
         Scenario(
+            "backfill",
+            "a consumer and a relay refill a restored ledger",
+            steps.backfill,
+            _has("count(*) = 4 FROM effects"),
+            steps.with_restored_ledger,
+            complete_stream=False,
+        ),
+        Scenario(
+            "unverified",
+            "the same after Redis has also lost all data",
+            steps.backfill,
+            _has("count(*) = 4 FROM effects"),
+            steps.with_restored_ledger_and_redis_flushed,
+            complete_stream=False,
+        ),
+        Scenario(
             "begin",
             "a relay and a consumer run for the first time",
             steps.publish_and_consume,

@@ -22,6 +22,8 @@ from tests.proof.crash_points.world import World
 
 #: Long enough for one renewal, which happens three times per claim timeout.
 _RENEWED_SECONDS = 1.0
+#: Upper bound on the requests and replies of one backfill.
+_BACKFILL_ROUNDS = 6
 
 
 def record_payments(world: World) -> None:
@@ -90,6 +92,40 @@ def with_restored_outbox(world: World) -> None:
         DELETE FROM public.outbox WHERE key = 'B'
     """)
     world.pay(4)
+
+
+def with_restored_ledger(world: World) -> None:
+    """Revert only the consumer's tables, after the relay has trimmed the entries that they now lack."""
+    tables = (
+        "processed_messages",
+        "entity_versions",
+        "consumer_checkpoints",
+        "consumer_positions",
+        "effects",
+        "limits",
+    )
+    for table in tables:
+        world.db.execute(f"CREATE TEMPORARY TABLE saved_{table} AS TABLE public.{table}")
+    with_published_events(world)
+    world.consume()
+    trim(world)
+    for table in tables:
+        world.db.execute(f"TRUNCATE public.{table}; INSERT INTO public.{table} TABLE saved_{table}")
+    world.pass_time()
+
+
+def with_restored_ledger_and_redis_flushed(world: World) -> None:
+    with_restored_ledger(world)
+    world.redis.flushall()
+
+
+def backfill(world: World) -> None:
+    """Alternate between a consumer and a relay until the consumer has no gap."""
+    world.consume()
+    for _ in range(_BACKFILL_ROUNDS):
+        if world.one("SELECT count(*) FROM public.consumer_gaps"):
+            world.relay()
+            world.consume()
 
 
 def with_failing_events(world: World) -> None:

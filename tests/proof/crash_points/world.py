@@ -29,6 +29,7 @@ from tests.proof.crash_points import handlers
 from tests.proof.crash_points.handlers import QUEUE, TABLES, TOPIC, job_consumer, ledger
 from tests.proof.crash_points.wire import ExchangeProxy, Fault, ProcessResult
 from tests.support.bouncer import Bouncer
+from tests.support.clocks import age_redis
 from tests.support.proxy import port_of
 from tests.support.wal import wal_writer_suspended
 
@@ -227,6 +228,7 @@ class World:
         settings = {
             "check_seconds": 1.0 if self.has_orphans else _NEVER,
             "block_seconds": 0.001,
+            "takeover_seconds": _NEVER,
             "backoff_max_seconds": 0.01,
         }
         settings |= {"claim_seconds": 1.0 if self.has_orphans else _NEVER, "ledger_partitions_ahead": 1}
@@ -255,16 +257,8 @@ class World:
     # --- time ---
 
     def pass_time(self) -> None:
-        """Simulate an hour: claims expire, and retries and delayed jobs become due."""
-        for group in self.groups():
-            name = group["name"]
-            for entry in self.redis.xpending_range(self.key, name, "-", "+", 1000):
-                self.redis.xclaim(
-                    self.key, name, entry["consumer"], 0, [entry["message_id"]], idle=3_600_000, justid=True
-                )
-        for waiting in ("claims", "delayed"):
-            for job, when in self.redis.zrange(f"{self.queue}:{waiting}", 0, -1, withscores=True):
-                self.redis.zadd(f"{self.queue}:{waiting}", {job: when - 3_600_000})
+        """Simulate an hour: claims and checkpoints expire, and retries and delayed jobs become due."""
+        age_redis(self.redis, _HOUR)
         self.db.execute("UPDATE public.message_failures SET next_attempt_at = next_attempt_at - interval '1 hour'")
 
     def age(self) -> None:

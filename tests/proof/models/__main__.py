@@ -21,10 +21,11 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from tests.proof.evidence import RESULTS, record
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.relay_machine import RelayMachine
+from tests.proof.models.restore_machine import RestoreMachine
 from tests.proof.models.running import STEPS, seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
 
-MACHINES = {"relay": RelayMachine, "consumer": ConsumerMachine}
+MACHINES = {"relay": RelayMachine, "consumer": ConsumerMachine, "restore": RestoreMachine}
 #: Examples per machine and seed.
 _EXAMPLES = 10
 
@@ -33,7 +34,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="make models", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--only", choices=list(MACHINES), help="run one machine (default: alternate between both)")
+    parser.add_argument("--only", choices=list(MACHINES), help="run one machine (default: all in turn)")
     parser.add_argument("--steps", type=int, default=1000, help="steps per machine (default: %(default)s)")
     parser.add_argument(
         "--seed",

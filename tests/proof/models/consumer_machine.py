@@ -90,7 +90,7 @@ class ConsumerMachine(FaultMachine):
     # --- the consumer
 
     def _worker(self, name: str, deployed: bool) -> SteppedWorker:
-        url = (name == "pooled" and self.sandbox.pooled_url) or self.sandbox.database_url
+        url = self.sandbox.url(pooled=name == "pooled")
         settings = ConsumerSettings(database_url=url, redis_url=self.sandbox.redis_url, batch_size=5)
         return SteppedWorker(settings, lambda reach: self._consumer(reach, deployed))
 
@@ -206,7 +206,7 @@ class ConsumerMachine(FaultMachine):
             before_barrier = chosen.stopped and at == "before barrier"
         self.db.close()
         lost = self.sandbox.crash()
-        self.lost_commits[name if self.sandbox.pooled_url else "direct"] += lost if before_barrier else 0
+        self.lost_commits[name if self.sandbox.has_pooler else "direct"] += lost if before_barrier else 0
         self.db = self.sandbox.connect()
         self._stack.enter_context(wal_writer_suspended(self.sandbox.postgres))
 

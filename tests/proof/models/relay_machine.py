@@ -82,7 +82,7 @@ class RelayMachine(FaultMachine):
 
     def _settings(self) -> RelaySettings:
         return RelaySettings(
-            database_url=self.sandbox.database_url,
+            database_url=self.sandbox.url(),
             redis_url=self.sandbox.redis_url,
             lanes=LANES,
             batch_rows=BATCH,
@@ -258,7 +258,7 @@ class RelayMachine(FaultMachine):
     def postgres_is_copied(self) -> None:
         """Back up the database, aborting open transactions."""
         self._disconnect()
-        self.sandbox.copy_database()
+        self.sandbox.clone("", "backup")
         self.db = self.sandbox.connect()
         self.copied = len(self.model.committed)
         self.model.restore(self.copied)
@@ -269,7 +269,7 @@ class RelayMachine(FaultMachine):
         """Simulate a point-in-time restore, which starts a new timeline."""
         assert self.copied is not None
         self._disconnect()
-        self.sandbox.restore_database()
+        self.sandbox.clone("backup", "")
         self.db = self.sandbox.connect()
         self.db.execute("UPDATE outbox_epoch SET timeline = timeline - 1")  # makes the server's timeline appear new
         self.model.restore(self.copied)

@@ -14,11 +14,11 @@ from hypothesis.stateful import RuleBasedStateMachine
 STEPS = 50
 
 
-def seeded_settings(examples: int) -> settings:
+def seeded_settings(examples: int, steps: int = STEPS) -> settings:
     """Return settings under which a run depends only on its seed."""
     return settings(
         max_examples=examples,
-        stateful_step_count=STEPS,
+        stateful_step_count=steps,
         deadline=None,
         database=None,
         suppress_health_check=list(HealthCheck),
@@ -38,16 +38,18 @@ class FaultMachine(RuleBasedStateMachine):
 
     Attributes:
         WORK: Rules for normal work; the first must always be enabled. All other rules are faults.
+        ALWAYS: Fault rules that are enabled in every example.
         PAIRS: Fault rules that are only useful together.
     """
 
     WORK: ClassVar[Sequence[str]]
+    ALWAYS: ClassVar[Sequence[str]] = ()
     PAIRS: ClassVar[Sequence[tuple[str, str]]] = ()
 
     def __init__(self) -> None:
         super().__init__()
         every = {rule.function.__name__: rule for rule in self.rules}
-        unpaired = sorted(every.keys() - {*self.WORK, *chain(*self.PAIRS)})
+        unpaired = sorted(every.keys() - {*self.WORK, *self.ALWAYS, *chain(*self.PAIRS)})
         faults = [*self.PAIRS, *((name,) for name in unpaired)]
         enabled: list[str] | None = None
 
@@ -61,7 +63,7 @@ class FaultMachine(RuleBasedStateMachine):
                 enabled = list(chain(*draw(st.lists(st.sampled_from(faults), min_size=1, max_size=4, unique=True))))
             rules = possible(self.WORK)
             if draw(st.integers(0, 2)) == 2:
-                rules = possible(enabled) or rules
+                rules = possible([*self.ALWAYS, *enabled]) or rules
             chosen = draw(st.sampled_from(rules))
             return chosen, draw(st.fixed_dictionaries(chosen.arguments))
 

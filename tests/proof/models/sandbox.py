@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import secrets
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
+from unittest import mock
 
 import psycopg
 import redis
 
-from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer
+from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer, postgres_servers
 from outbox.postgres import schema as schemas
 from pytest_outbox import _with_database, started
 from tests.support.bouncer import Bouncer
@@ -21,8 +24,6 @@ from tests.support.wal import LAZY_WAL, crash
 class Clock:
     """Replaces the `time` module to make examples deterministic. Each reading advances it by `slow` seconds."""
 
-    time = staticmethod(time.time)
-
     def __init__(self) -> None:
         self.now, self.slow = 1000.0, 0.0
 
@@ -30,16 +31,25 @@ class Clock:
         self.now += self.slow
         return self.now
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(time, name)
+
+    @contextmanager
+    def installed(self, *packages: str) -> Iterator[None]:
+        """Replace `time` in every imported module of the packages."""
+        with ExitStack() as stack:
+            for name, module in list(sys.modules.items()):
+                if name.startswith(packages) and vars(module).get("time") is time:
+                    stack.enter_context(mock.patch.object(module, "time", self))
+            yield
+
 
 class Sandbox:
-    """A database and a dedicated Redis server that can be saved and restored.
+    """Databases and a dedicated Redis server that can be saved and restored.
 
     Args:
         template: A database with the outbox and consumer tables.
         prepare: Creates the initial state, given the URL of a copy of the template.
-
-    Attributes:
-        pooled_url: the database behind PgBouncer; None if that is not installed.
     """
 
     def __init__(
@@ -50,27 +60,26 @@ class Sandbox:
         template: str,
         prepare: Callable[[str], object],
     ) -> None:
-        self.postgres, postgres_url = postgres, postgres.url
-        self._admin = psycopg.connect(postgres_url, autocommit=True)
+        self.postgres, self._bouncer = postgres, bouncer
+        self._admin = psycopg.connect(postgres.url, autocommit=True)
         self._name = f"model_{secrets.token_hex(6)}"
-        self._template, self._copy = f"{self._name}_template", f"{self._name}_copy"
-        self.database_url = _with_database(postgres_url, self._name)
-        self.pooled_url = bouncer.through(self.database_url) if bouncer else None
+        self._databases: set[str] = set()
+        self.has_pooler = bouncer is not None
         self.redis_url = redis_url
         self.redis: Any = redis.Redis.from_url(redis_url)
-        self._clone(template, self._template)
-        prepare(_with_database(postgres_url, self._template))
+        self._create("template", template)
+        prepare(self.url("template"))
 
     def begin(self) -> None:
         """Reset both servers to the initial state."""
         self._reconnect()
         self.redis.flushall()
         self.redis.script_flush()
-        self._clone(self._template, self._name)
+        self.clone("template", "")
 
     def crash(self) -> int:
         """Kill and restart PostgreSQL. Return the number of ledger rows lost."""
-        return crash(self.postgres, self.database_url)
+        return crash(self.postgres, self.url())
 
     def _reconnect(self) -> None:
         """Reconnect, because any machine that shares the server may have killed it."""
@@ -79,26 +88,45 @@ class Sandbox:
 
     def close(self) -> None:
         self._reconnect()
-        for name in (self._name, self._template, self._copy):
+        for name in self._databases:
             self._admin.execute(f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
         self._admin.close()
         self.redis.close()
 
-    def connect(self) -> psycopg.Connection[Any]:
-        return psycopg.connect(self.database_url, autocommit=True, options="-c lock_timeout=5s")
+    def url(self, database: str = "", *, pooled: bool = False) -> str:
+        """Return the URL of the main database or of a named one, through PgBouncer if that is wanted and installed."""
+        url = _with_database(self.postgres.url, self._full_name(database))
+        return self._bouncer.through(url) if pooled and self._bouncer else url
 
-    def copy_database(self) -> None:
-        """Back up the database. This closes all its connections, like a restart."""
-        self._admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", (self._name,))
-        self._clone(self._name, self._copy)
+    def connect(self, database: str = "") -> psycopg.Connection[Any]:
+        return psycopg.connect(self.url(database), autocommit=True, options="-c lock_timeout=5s")
 
-    def restore_database(self) -> None:
-        """Replace the database with the backup."""
-        self._clone(self._copy, self._name)
+    def clone(self, source: str, target: str) -> None:
+        """Replace a database with a copy of another. This closes all connections to both, like a restart."""
+        self._disconnect(source)
+        self._create(target, self._full_name(source))
 
-    def _clone(self, source: str, target: str) -> None:
-        self._admin.execute(f'DROP DATABASE IF EXISTS "{target}" WITH (FORCE)')
-        self._admin.execute(f'CREATE DATABASE "{target}" TEMPLATE "{source}"')
+    def move(self, database: str) -> None:
+        """Replace a database with its restored dump, in which every row has a new transaction ID."""
+        self._disconnect(database)
+        binaries = postgres_servers()[max(postgres_servers())]
+        dump = subprocess.check_output([binaries / "pg_dump", "--format=custom", self.url(database)])
+        self._create(database, "template0")
+        restore = [binaries / "pg_restore", "--single-transaction", "--dbname", self.url(database)]
+        subprocess.run(restore, input=dump, check=True)
+
+    def _full_name(self, database: str) -> str:
+        return f"{self._name}_{database}" if database else self._name
+
+    def _disconnect(self, database: str) -> None:
+        query = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s"
+        self._admin.execute(query, (self._full_name(database),))
+
+    def _create(self, database: str, template: str) -> None:
+        name = self._full_name(database)
+        self._admin.execute(f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
+        self._admin.execute(f'CREATE DATABASE "{name}" TEMPLATE "{template}"')
+        self._databases.add(name)
 
     def save_redis(self) -> dict[bytes, bytes]:
         """Return a dump of every key."""

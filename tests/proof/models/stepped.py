@@ -116,24 +116,17 @@ class Stepped:
         raise NotImplementedError
 
 
-class _SuspendingTransport:
-    """Wraps a transport with suspension points before and after one method."""
+def _suspend_around(transport: Router, name: str, reach: Callable[[str], None]) -> None:
+    """Add suspension points before and after one method. A wrapper object would hide the transport's type."""
+    function = getattr(transport, name)
 
-    def __init__(self, transport: Router, call: str, reach: Callable[[str], None]) -> None:
-        self._transport, self._call, self._reach = transport, call, reach
+    def suspending(*arguments: Any, **options: Any) -> Any:
+        reach(f"before {name}")
+        result = function(*arguments, **options)
+        reach(f"after {name}")
+        return result
 
-    def __getattr__(self, name: str) -> Any:
-        function = getattr(self._transport, name)
-        if name != self._call:
-            return function
-
-        def stops(*arguments: Any, **options: Any) -> Any:
-            self._reach(f"before {name}")
-            result = function(*arguments, **options)
-            self._reach(f"after {name}")
-            return result
-
-        return stops
+    _replace(transport, name, suspending)
 
 
 class _InlineExecutor(Executor):
@@ -156,7 +149,8 @@ class SteppedRelay(Stepped):
     def __init__(self, settings: RelaySettings) -> None:
         super().__init__()
         transport = Router.from_url(settings.redis_url.get_secret_value())
-        self._relay = Relay(settings, transport=_SuspendingTransport(transport, "publish", self.reach))  # type: ignore[arg-type]
+        _suspend_around(transport, "publish", self.reach)
+        self._relay = Relay(settings, transport=transport)
         self._relay._seal_thread.shutdown()
         _replace(self._relay, "_seal_thread", _InlineExecutor())
         batches = self._relay._context.store.batches
@@ -188,9 +182,10 @@ class SteppedWorker(Stepped):
     def __init__(self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer]) -> None:
         super().__init__()
         self._transport = Router.from_url(settings.redis_url.get_secret_value(), block_seconds=settings.block_seconds)
-        stops: Any = _SuspendingTransport(self._transport, "ack", self.reach)
-        stops.read = lambda *arguments: self._transport.read(*arguments[:-1], 0)  # never block: no writer is running
-        self._worker = Worker(consumer(self.reach), settings, transport=stops)
+        _suspend_around(self._transport, "ack", self.reach)
+        read = self._transport.read
+        _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
+        self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
         _replace(self._worker._claims, "keep", lambda: None)  # no background renewal
         processor = self._worker._processor
         for name in ("seconds", "_longest"):

@@ -9,12 +9,14 @@ import pytest
 from hypothesis import seed
 from hypothesis.stateful import run_state_machine_as_test
 
+from tests.faults import sabotage
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.relay_machine import RelayMachine
+from tests.proof.models.restore_machine import RedisLoss, RestoreMachine
 from tests.proof.models.running import seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
 
-Machine = type[RelayMachine | ConsumerMachine]
+Machine = type[RelayMachine | ConsumerMachine | RestoreMachine]
 
 
 @pytest.fixture(scope="module")
@@ -39,9 +41,40 @@ def with_sandbox(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Call
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("machine", [RelayMachine, ConsumerMachine])
-def test_system_matches_the_model(machine: Machine, with_sandbox: Callable[[Machine], Machine]) -> None:
-    run_state_machine_as_test(seed(1)(with_sandbox(machine)), settings=seeded_settings(examples=2))
+@pytest.mark.parametrize(("machine", "steps"), [(RelayMachine, 50), (ConsumerMachine, 50), (RestoreMachine, 15)])
+def test_system_matches_the_model(machine: Machine, steps: int, with_sandbox: Callable[[Machine], Machine]) -> None:
+    run_state_machine_as_test(seed(1)(with_sandbox(machine)), settings=seeded_settings(2, steps))
+
+
+def restore_after_deliveries(state: RestoreMachine, stopped: bool, loss: RedisLoss) -> None:
+    state.database_is_backed_up()
+    state.deliver(3)
+    state.drain_and_check()
+    state.database_is_restored(stopped, loss)
+    state.deliver(1)
+
+
+@pytest.mark.long
+def test_restores_copies_and_moves_lose_nothing(with_sandbox: Callable[[Machine], Machine]) -> None:
+    state = with_sandbox(RestoreMachine)()
+    try:
+        restore_after_deliveries(state, stopped=True, loss="everything")
+        state.consumer_starts_on_copy()
+        state.relay_starts_on_copy(loss="everything")
+        state.database_is_moved(database="")
+        restore_after_deliveries(state, stopped=False, loss="nothing")
+    finally:
+        state.teardown()
+
+
+@pytest.mark.long
+def test_model_detects_a_skipped_checkpoint_check(with_sandbox: Callable[[Machine], Machine]) -> None:
+    with sabotage.patches:
+        sabotage.apply("skips-checkpoint-check")
+        state = with_sandbox(RestoreMachine)()
+        restore_after_deliveries(state, stopped=True, loss="nothing")
+        with pytest.raises(AssertionError, match="events lost"):
+            state.teardown()
 
 
 @pytest.mark.parametrize("name", WORKERS)
