@@ -8,7 +8,7 @@ import inspect
 import re
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import _lru_cache_wrapper
 from pathlib import Path
 from typing import Any
@@ -21,17 +21,21 @@ from tests.proof.mutants.targets import (
 
 def track_scripts() -> set[str]:
     """Return a set that collects the paths of the Lua scripts executed from now on."""
+    from outbox.transport.redis.checkpoints import CheckpointStore
     from outbox.transport.redis.relayed import RelayedTransport
 
     executed: set[str] = set()
     texts = {module: Path(module).read_text() for module in MODULES if module.endswith(".lua")}
-    run = RelayedTransport._script
 
-    def script(self: Any, script: Any, *arguments: Any, **options: Any) -> Any:
-        executed.update(module for module, text in texts.items() if text in script.text)
-        return run(self, script, *arguments, **options)
+    def tracked(run: Callable[..., Any]) -> Callable[..., Any]:
+        def method(self: Any, script: Any, *arguments: Any, **options: Any) -> Any:
+            executed.update(module for module, text in texts.items() if text in script.text)
+            return run(self, script, *arguments, **options)
 
-    RelayedTransport._script = script  # type: ignore[method-assign]
+        return method
+
+    for owner, name in ((RelayedTransport, "_script"), (CheckpointStore, "_run")):
+        setattr(owner, name, tracked(getattr(owner, name)))
     return executed
 
 

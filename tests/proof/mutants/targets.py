@@ -13,16 +13,19 @@ EQUIVALENT = Path(__file__).parent / "equivalent.txt"
 #: Correctness-critical modules by directory, most important first.
 _SOURCES = {
     "outbox/transport/stream/{}.lua": "publish marker inspect hold forget find",
-    "outbox/transport/redis/{}.lua": "pieces lease",
+    "outbox/transport/redis/{}.lua": "pieces lease checkpoints",
     "outbox/relay/{}.py": (
         "loop sealer publisher epochs catch_up context streams backpressure failures inspection lost_events "
-        "maintenance retention trimming lease succession"
+        "maintenance retention trimming lease succession backfill backfill_range"
     ),
-    "outbox/store/{}.py": "windows batches epochs events groups inserts moves pauses retention statements status",
+    "outbox/store/{}.py": (
+        "windows batches epochs events groups inserts moves pauses retention statements status leases"
+    ),
     "consumer/ledger/{}.py": (
-        "processed versions retries dead_letters retention actions operations selection session statements"
+        "processed versions retries dead_letters retention actions operations selection session statements "
+        "checkpoints gaps"
     ),
-    "consumer/worker/{}.py": "claims",
+    "consumer/worker/{}.py": "claims checkpoints takeover gaps backfill",
     "consumer/processing/{}.py": "runner transactions bookkeeping planning outcomes processor pipeline",
     "outbox/transport/queue/{}.lua": (
         "queue queue_publish queue_claim queue_settle queue_hold queue_group queue_inspect"
