@@ -8,6 +8,7 @@ from contextlib import closing
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
+from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.settings import ConsumerSettings
@@ -36,7 +37,7 @@ from outbox.doctor import (
     warning,
 )
 from outbox.errors import StreamUnusable
-from outbox.operations.problems import unknown_topic
+from outbox.operations.problems import gap_problem, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
@@ -120,6 +121,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.existing(connection)
+        gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
         recent = ledger.dead_letters.count_recent(
             connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
         )
@@ -137,6 +139,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
         yield ok("ledger-keeps", "ledger cleanup has not started: no consumer has registered its retention")
     else:
         yield _retention_holder(holder, ledger.schema)
+    yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
     yield from _failures(ledger, totals)
     yield _paused(ledger, settings, recent)
 

@@ -263,12 +263,14 @@ def test_missing_redis_permissions_are_reported(harness: RelayHarness, own_valke
         )
         restricted.redis.execute_command("ACL", "SETUSER", "app", "on", ">pw", *privileges)
         restricted.redis_url = server.url.replace("redis://", "redis://app:pw@")
-        assert check(restricted, "redis-rights").level == "ok"
+        assert check(restricted, "redis-rights").level == "warning", "checkpoints and backfills are denied"
         assert check(restricted, "redis-info").level == "warning"
         restricted.write(1)
         drain(restricted.relay(redis_url=server.url))
         consume(restricted)
         assert restricted.redis.xpending(restricted.key(), ledger.name)["pending"] == 0, "these privileges suffice"
+        restricted.redis.execute_command("ACL", "SETUSER", "app", "+hget", "+hgetall", "+hset", "+hdel")
+        assert check(restricted, "redis-rights").level == "ok"
         restricted.redis.execute_command("ACL", "SETUSER", "app", "-xack")
         found = check(restricted, "redis-rights")
         assert found.level == "error"

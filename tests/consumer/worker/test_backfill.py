@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app
+from consumer.operations.doctor import examine
+from consumer.settings import ConsumerSettings
 from consumer.worker import gaps as gap_tracking
 from outbox import Job, record
 from outbox.embedded import ValkeyServer
@@ -74,9 +76,12 @@ def command(*arguments: str) -> Any:
 
 
 def levels(site: BackfillHarness, consumer: Consumer) -> list[str]:
-    """Return the levels of the gap problems in `outbox status`."""
+    """Return the levels of the gap problems in `outbox status`, which `consumer doctor` must also report."""
     found = stored_consumers(site.db, "public").get(consumer.name)
-    return [each.level for each in consumer_problems(found) if each.code == "consumer-gap"] if found else []
+    problems = [each.level for each in consumer_problems(found) if each.code == "consumer-gap"] if found else []
+    settings = ConsumerSettings(database_url=site.database_url, redis_url=site.redis_url, key_prefix=site.prefix)
+    assert [each.level for each in examine(consumer, settings) if each.code == "consumer-gap"] == (problems or ["ok"])
+    return problems
 
 
 def test_open_keeps_the_earliest_start_and_the_gravest_cause(site: BackfillHarness) -> None:
