@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox.logs import JsonFormatter, TextFormatter
 from pytest_outbox import missing, new_database, started
 from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
@@ -27,13 +28,16 @@ _LONG_TIMEOUT_SECONDS = 600  # only detects hangs: a busy machine can be ten tim
 
 
 @pytest.fixture(autouse=True)
-def _log_levels() -> Iterator[None]:
-    """Restore log levels, which commands that run in the test process change."""
-    loggers = [logging.getLogger(name) for name in ("outbox", "consumer")]
+def _logging() -> Iterator[None]:
+    """Undo the logging configuration of commands that run in the test process."""
+    loggers = [logging.getLogger(name) for name in ("", "outbox", "consumer")]
     before = [logger.level for logger in loggers]
     yield
     for logger, level in zip(loggers, before, strict=True):
         logger.setLevel(level)
+    for handler in list(logging.root.handlers):
+        if isinstance(handler.formatter, JsonFormatter | TextFormatter):
+            logging.root.removeHandler(handler)
 
 
 @pytest.fixture(scope="session")

@@ -24,7 +24,7 @@ from outbox.cli.commands import (
 )
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
-from outbox.telemetry.logs import LogFormat, configure_logging
+from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
 
 
 def run(
@@ -57,8 +57,7 @@ def run(
     settings = load_settings(
         schema, strict, **{name: number for name, number in concurrency.items() if number is not None}
     )
-    if settings.processes > 1 or settings.threads > 1:
-        configure_logging(log_level, log_format, processes=settings.processes, threads=settings.threads, force=True)
+    install_console_handler(log_format, processes=settings.processes, threads=settings.threads)
     log = logging.getLogger("consumer")
     if settings.processes > 1:
         supervisor = Supervisor(

@@ -26,6 +26,7 @@ from outbox.text.formatting import plain
 from outbox.text.redaction import redact
 
 _log = logging.getLogger("outbox")
+_PACKAGES: Final = ("outbox", "consumer")
 
 
 class LogFormat(enum.StrEnum):
@@ -161,21 +162,11 @@ class _ProcessSafeHandler(logging.StreamHandler[TextIO]):
             return
 
 
-def configure_logging(
-    level: str,
-    log_format: LogFormat = LogFormat.TEXT,
-    *,
-    processes: int = 1,
-    threads: int = 1,
-    force: bool = False,
-) -> None:
-    """Log to standard error, one line per record.
+def configure_logging(level: str, log_format: LogFormat = LogFormat.TEXT) -> None:
+    """Set the log levels and log to standard error, one line per record. Existing handlers are kept.
 
     Args:
         level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``.
-        processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
-            identify the writer.
-        force: Replace the existing configuration.
 
     Raises:
         typer.BadParameter: The level is unknown.
@@ -183,15 +174,62 @@ def configure_logging(
     numeric = logging.getLevelNamesMapping().get(level.upper())
     if numeric is None:
         raise typer.BadParameter("must be debug, info, warning or error", param_hint="--log-level")
-    writer = ("[%(process)d] " if processes > 1 else "") + ("[%(threadName)s] " if threads > 1 else "")
-    handler = _ProcessSafeHandler() if processes > 1 else logging.StreamHandler()
-    text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {writer}%(message)s")
-    handler.setFormatter(JsonFormatter() if log_format is LogFormat.JSON else text)
-    logging.basicConfig(level=max(numeric, logging.INFO), handlers=[handler], force=force)
-    for name in ("outbox", "consumer"):
+    logging.getLogger().setLevel(max(numeric, logging.INFO))
+    for name in _PACKAGES:
         logging.getLogger(name).setLevel(numeric)
     # The pool logs a long traceback for a lost connection, which is already reported in one line.
     logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)
+    install_console_handler(log_format)
+
+
+def install_console_handler(log_format: LogFormat, *, processes: int = 1, threads: int = 1) -> None:
+    """Install or replace the standard error handler. Call it after importing code that may configure logging.
+
+    The application's levels and handlers are kept, except that JSON output replaces the root logger's console handlers.
+
+    Args:
+        processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
+            identify the writer.
+    """
+    root, is_json = logging.getLogger(), log_format is LogFormat.JSON
+    for existing in list(root.handlers):
+        if _is_own(existing) or (is_json and _is_console(existing)):
+            root.removeHandler(existing)
+    writer = ("[%(process)d] " if processes > 1 else "") + ("[%(threadName)s] " if threads > 1 else "")
+    handler = _ProcessSafeHandler() if processes > 1 else logging.StreamHandler()
+    text = TextFormatter(f"%(asctime)s %(levelname)s %(name)s: {writer}%(message)s")
+    handler.setFormatter(JsonFormatter() if is_json else text)
+    handler.addFilter(_is_not_duplicate)
+    root.addHandler(handler)
+    # By default, `logging.config` disables all existing loggers, and ours are created before the application's import.
+    for name, logger in list(root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] in _PACKAGES:
+            logger.disabled = False
+
+
+def _is_own(handler: logging.Handler) -> bool:
+    return _is_not_duplicate in handler.filters
+
+
+def _is_console(handler: logging.Handler) -> bool:
+    consoles = sys.stderr, sys.stdout, sys.__stderr__, sys.__stdout__
+    # A FileHandler's stream is None until the file is opened, and so is a standard stream that was closed at start.
+    return isinstance(handler, logging.StreamHandler) and handler.stream is not None and handler.stream in consoles
+
+
+def _is_not_duplicate(record: logging.LogRecord) -> bool:
+    """Return whether none of the application's handlers writes the record to the console.
+
+    This is decided per record, because handlers have their own levels and filters and can be added at any time.
+    """
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        for handler in logger.handlers:
+            is_other_console = _is_console(handler) and not _is_own(handler)
+            if is_other_console and record.levelno >= handler.level and handler.filter(record):
+                return False
+        logger = logger.parent
+    return True
 
 
 def print_error(text: str) -> None:

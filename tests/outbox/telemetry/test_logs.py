@@ -109,9 +109,9 @@ def test_long_exception_is_truncated(formatter: logging.Formatter) -> None:
 #: Two processes with two threads each write lines longer than an atomic pipe write.
 _CONCURRENT_WRITERS = """
 import logging, os, threading
-from outbox.telemetry.logs import LogFormat, configure_logging
+from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
 configure_logging("info", LogFormat.JSON)
-configure_logging("info", LogFormat.JSON, processes=2, force=True)
+install_console_handler(LogFormat.JSON, processes=2)
 log = logging.getLogger("consumer")
 def work():
     for n in range(50):
@@ -135,8 +135,8 @@ def test_processes_and_threads_write_whole_lines() -> None:
 
 def test_logging_survives_closed_file_descriptors() -> None:
     code = (
-        "import logging, os; from outbox.telemetry.logs import configure_logging; "
-        "configure_logging('info', processes=2); "
+        "import logging, os; from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler; "
+        "configure_logging('info'); install_console_handler(LogFormat.TEXT, processes=2); "
         "os.closerange(3, 100); logging.getLogger('consumer').info('still logging'); print('done')"
     )
     result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
@@ -147,10 +147,11 @@ def test_logging_survives_closed_file_descriptors() -> None:
 #: The child is stopped while it holds the log lock. Waiting for the lock on every line would take 400 seconds.
 _FROZEN = """
 import fcntl, logging, os, signal
-from outbox.telemetry.logs import configure_logging
+from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
 from outbox.telemetry import logs
 logs._LOCK_TIMEOUT_SECONDS = 0.2
-configure_logging("info", processes=2)
+configure_logging("info")
+install_console_handler(LogFormat.TEXT, processes=2)
 if not (fork := os.fork()):
     fcntl.lockf(logging.getLogger().handlers[0]._lock_file, fcntl.LOCK_EX)
     os.kill(os.getpid(), signal.SIGSTOP)

@@ -1,0 +1,88 @@
+"""The commands' logging combined with the application's own configuration."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
+from tests.support.forkserver import Child
+from tests.support.paths import ROOT
+from tests.support.waiting import eventually
+
+APPLICATION = """
+import logging.config
+from consumer import Consumer
+
+logging.config.dictConfig({
+    "version": 1,
+    "handlers": {"file": {"class": "logging.FileHandler", "filename": "app.log"}},
+    "root": {"handlers": ["file"]},
+})
+app = Consumer("app", topics=["accounts"])
+app.on("credited")(lambda event, session: None)
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--threads", "2"], ["--processes", "2"]], ids=" ".join)
+def test_run_keeps_the_application_handlers(
+    options: list[str], database_url: str, redis_url: str, prefix: str, tmp_path: Path
+) -> None:
+    (tmp_path / "app.py").write_text(APPLICATION)
+    file = tmp_path / "app.log"
+    file.touch()
+    environment = {
+        "DATABASE_URL": database_url,
+        "REDIS_URL": redis_url,
+        "OUTBOX_KEY_PREFIX": prefix,
+        "PYTHONPATH": f"{ROOT}:{tmp_path}",
+    }
+    command = [sys.executable, "-m", "consumer", "run", "app:app", *options]
+    with Child(command, env=os.environ | environment, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            eventually(lambda: "started" in file.read_text())
+            process.terminate()
+            _, console = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert file.read_text().count("consumer app stopped") == console.count("action=consumer_stopped") == 1
+
+
+def add_console(monkeypatch: pytest.MonkeyPatch, logger_name: str, level: int = logging.NOTSET) -> logging.Handler:
+    handler, logger = logging.StreamHandler(), logging.getLogger(logger_name)
+    handler.setFormatter(logging.Formatter("application: %(message)s"))
+    handler.setLevel(level)
+    monkeypatch.setattr(logger, "handlers", [*logger.handlers, handler])
+    return handler
+
+
+@pytest.mark.parametrize("logger_name", ["", "consumer", "consumer.process"])
+def test_each_record_reaches_the_console_once(
+    logger_name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    configure_logging("info")
+    install_console_handler(LogFormat.TEXT, threads=2)
+    add_console(monkeypatch, logger_name, logging.ERROR).addFilter(lambda record: record.msg != "filtered")
+    log = logging.getLogger("consumer.process")
+    log.error("accepted")
+    log.info("low")
+    log.error("filtered")
+    accepted, low, filtered = capsys.readouterr().err.splitlines()
+    assert accepted == "application: accepted"
+    assert low.endswith("[MainThread] low")
+    assert filtered.endswith("[MainThread] filtered")
+
+
+def test_json_replaces_the_root_console_handler(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    add_console(monkeypatch, "")
+    configure_logging("info", LogFormat.JSON)
+    logging.getLogger("consumer").info("once")
+    assert json.loads(capsys.readouterr().err)["message"] == "once"
