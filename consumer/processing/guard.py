@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import threading
 import traceback
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, ClassVar
 
 import psycopg
@@ -144,7 +144,7 @@ def _is_write_without_result(query: str) -> bool:
     return bool(re.match(r"\s*(insert|update|delete|merge)\b(?!.*\breturning\b)", query, re.IGNORECASE | re.DOTALL))
 
 
-@cache
+@lru_cache(maxsize=256)  # bounded, because OpenTelemetry creates a cursor class for each connection
 def guarded_cursor(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
 
     class GuardedCursor(base):  # type: ignore[misc, valid-type]  # the base is only known at run time

@@ -1,7 +1,7 @@
 """Redis server access and error translation. See `outbox.transport.redis.cluster` for clusters.
 
-A call is a routing key and a command. Command names are sent as bytes to bypass redis-py's reply parsers, so replies
-are the same in every client version. A failed call returns a `TransportError` as its reply.
+A call is a routing key and a command. redis-py's reply parsers are bypassed, so replies are the same in every client
+version. A failed call returns a `TransportError` as its reply.
 """
 
 from __future__ import annotations
@@ -72,9 +72,11 @@ class Server:
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
         try:
             with self._client.pipeline(transaction=False) as pipeline:
+                pipeline.response_callbacks = {}  # rebound, because the client shares the original mapping
                 add: Callable[..., Any] = pipeline.execute_command
-                for command in (*(command for _, command in calls), *then):
-                    add(*command, **{NEVER_DECODE: True})
+                for name, *arguments in (*(command for _, command in calls), *then):
+                    # Tracing libraries that wrap redis-py require the name to be a string.
+                    add(name.decode() if isinstance(name, bytes) else name, *arguments, **{NEVER_DECODE: True})
                 replies = pipeline.execute(raise_on_error=False)
         except RedisError as error:  # connection-level whatever its code, so not specific to a stream
             found = translated(error)
