@@ -51,9 +51,14 @@ def insert_parameters(rows: Sequence[tuple[Any, ...]], driver: str = "psycopg") 
 
     psycopg2 and asyncpg receive IDs and headers as text, so the application's adapters and codecs do not affect them.
     """
-    if driver == "psycopg":
-        return [value for row in rows for value in (*row[:-1], Jsonb(row[-1]) if row[-1] else None)]
-    return [value for row in rows for value in (str(row[0]), *row[1:-1], json.dumps(row[-1]) if row[-1] else None)]
+    parameters: list[Any] = []
+    for row in rows:
+        parameters += row
+        if driver != "psycopg":
+            parameters[-len(row)] = str(row[0])
+        if headers := row[-1]:
+            parameters[-1] = Jsonb(headers) if driver == "psycopg" else json.dumps(headers)
+    return parameters
 
 
 def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchemy.Insert:

@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, overload
 
 from sqlalchemy import Connection
+from sqlalchemy.event import listen, remove
+from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox.envelope import Event
 from outbox.errors import SettingsError
@@ -75,6 +77,10 @@ class _Capture:
         self._lock = threading.RLock()
         self._writes: list[Write] = []
         self._trackers: dict[object, Tracker] = {}  # by connection, or by URL
+        # On the class, because a mapper hook records on the Connection without naming its Session.
+        for name, listener in ("after_commit", self._after_commit), ("after_transaction_end", self._after_end):
+            listen(Session, name, listener)
+            cleanup.callback(remove, Session, name, listener)
 
     def record(self, session: Any, connection: Any, events: Sequence[Event], rows: object) -> bool:
         if self._is_unsupported(connection):
@@ -102,6 +108,19 @@ class _Capture:
         with self._lock:
             self._refresh()
             self._trackers.clear()
+
+    def _after_commit(self, session: Session) -> None:
+        for tracker in self._sqlalchemy_trackers():
+            tracker.session_committed(session)
+
+    def _after_end(self, session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            for tracker in self._sqlalchemy_trackers():
+                tracker.session_ended(session)
+
+    def _sqlalchemy_trackers(self) -> list[SQLAlchemyTracker]:
+        with self._lock:
+            return [tracker for tracker in self._trackers.values() if isinstance(tracker, SQLAlchemyTracker)]
 
     def _refresh(self) -> None:
         for tracker in self._trackers.values():

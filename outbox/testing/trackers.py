@@ -53,7 +53,7 @@ def _mark(writes: Iterable[Write], state: State) -> None:
 
 
 class SQLAlchemyTracker:
-    """Listens to the events of a Connection, and of the Sessions that have joined its transaction."""
+    """Listens to the events of a Connection. `capture` reports those of Sessions."""
 
     def __init__(self, connection: sqlalchemy.Connection, cleanup: ExitStack) -> None:
         self._connection, self._cleanup = connection, cleanup
@@ -76,9 +76,6 @@ class SQLAlchemyTracker:
         for name, listener in listeners.items():
             self._listen(connection, name, listener)
         self._listen(connection.engine, "handle_error", self._error)
-        # On the class, because a mapper hook records on the Connection without naming its Session.
-        self._listen(Session, "after_commit", self._session_committed)
-        self._listen(Session, "after_transaction_end", self._session_ended)
 
     def add(self, write: Write, session: Any) -> None:
         self._writes.append(write)
@@ -125,7 +122,7 @@ class SQLAlchemyTracker:
     def _is_joined(self, session: Session) -> bool:
         return session in self._sessions or getattr(session, "bind", None) is self._connection
 
-    def _session_committed(self, session: Session) -> None:
+    def session_committed(self, session: Session) -> None:
         """Count the commit of a Session inside an outer transaction, such as a test's or the consumer's."""
         if not self._is_joined(session) or session.in_nested_transaction() or self._aborted:
             return
@@ -133,8 +130,8 @@ class SQLAlchemyTracker:
         if session.is_active:  # the consumer fires this hook itself, after a COMMIT that SQLAlchemy does not see
             self._reset()
 
-    def _session_ended(self, session: Session, transaction: Any) -> None:
-        if transaction.parent is None and self._is_joined(session):
+    def session_ended(self, session: Session) -> None:
+        if self._is_joined(session):
             self._session_writes = []
 
 

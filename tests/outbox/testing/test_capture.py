@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from consumer import Consumer, Envelope, Reject, first_time, first_time_async
 from consumer.testing import Rehearsal
@@ -183,6 +183,18 @@ def test_other_threads_jobs_and_nested_blocks(engine: sa.Engine, outbox_events: 
         pool.submit(view).result()
     assert inner == outbox_events == made
     assert (len(inner), inner[-1], repr(inner)) == (2, made[1], repr(made))
+
+
+def test_event_recorded_by_an_after_commit_hook(engine: sa.Engine) -> None:
+    def hook(_session: Session) -> None:
+        with engine.begin() as connection:
+            record(connection, event())
+
+    factory = sessionmaker(engine)
+    sa.event.listen(factory, "after_commit", hook)
+    with capture() as events, factory.begin():
+        pass
+    assert len(events) == 1
 
 
 def test_limits_apply_and_nothing_outlasts_the_block(engine: sa.Engine) -> None:
