@@ -18,11 +18,13 @@ from outbox.doctor import (
     Finding,
     Limits,
     check_acl,
+    check_functions,
     check_grants,
     check_partition_privileges,
     check_publications,
     check_purge_privileges,
     check_redis_servers,
+    check_scripts,
     clocks,
     connect,
     database,
@@ -61,7 +63,11 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
             if facts is not None:
                 examination.add(database(facts))
                 examination.add(_settings(facts, settings))
-            if facts is not None and facts.transactions:
+            if (
+                facts is not None
+                and facts.transactions
+                and examination.add(check_functions(connection, "consumer", facts.in_recovery))
+            ):
                 examination.add(transactions(connection, facts, limits))
                 examination.add(_prepared(connection, settings))
                 if has_tables := examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
@@ -73,6 +79,7 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
         if servers:
             examination.add(check_redis_servers(servers, limits, _PAUSE_SHARE))
             examination.add(check_acl(router, [*streams, *side_streams], "consumer"))
+            examination.add(check_scripts(router, streams))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings))
             if has_tables:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from consumer.worker.background import BackgroundTask
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, Transport
+from outbox.transport.redis.replies import is_refusal
 from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = logging.getLogger("consumer.claims")
@@ -112,6 +113,8 @@ class PendingScanner:
     group: str
     process_name: str
     idle_seconds: float
+    #: The error, if the server refused a command of the last scan.
+    refusal: TransportError | None = None
     _cursors: dict[str, str | None] = field(default_factory=dict)
     _finished: set[str] = field(default_factory=set)  # streams that the current scan has completed
 
@@ -126,7 +129,7 @@ class PendingScanner:
         """
         found: list[Delivery] = []
         missing = size = 0
-        more = False
+        more, refusal = False, None
         for stream in streams:
             if stream in self._finished:
                 continue
@@ -136,8 +139,9 @@ class PendingScanner:
                 claim = self.transport.claim(
                     self.group, self.process_name, stream, self.idle_seconds, count, self._cursors.get(stream)
                 )
-            except (GroupLost, StreamUnusable):
-                continue  # keep the other streams' deliveries; the next read handles the error
+            except (GroupLost, StreamUnusable) as error:
+                refusal = error if is_refusal(error) else refusal
+                continue  # keep the other streams' deliveries; the next read handles other errors
             self._cursors[stream] = claim.cursor
             if claim.cursor is None:
                 self._finished.add(stream)
@@ -156,6 +160,7 @@ class PendingScanner:
                     claim.missing[0],
                     extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
                 )
+        self.refusal = refusal
         if not more:
             self._finished.clear()
         return found, missing, more

@@ -252,6 +252,9 @@ class Worker:
         if self._subscription.unreadable:
             self._state.heartbeat.record_progress()
             self._state.heartbeat.record_failure(f"cannot read {', '.join(self._subscription.unreadable)}")
+        elif self._subscription.cannot_reclaim:
+            self._state.heartbeat.record_progress()
+            self._state.heartbeat.record_failure("Redis refuses to reclaim deliveries")
         else:
             self._state.heartbeat.record_success()
 

@@ -22,6 +22,8 @@ _PREFETCH_ABOVE = 100
 #: Maximum entries in one reply, across all streams and regardless of recent sizes: each may be a megabyte. Measuring
 #: them in a script instead would quadruple the load on Redis.
 _PAGE = 96
+#: Consecutive failed reads after which recreating the groups is evidently not the remedy.
+_MAX_REOPENS = 2
 
 
 class DeliveryReader:
@@ -37,17 +39,26 @@ class DeliveryReader:
         self._sizer = sizer
         self._held = held
         self._has_backlog = False  # the last read returned the full count
+        self._failed_reads = 0
         self._next_stream = 0  # rotates, so that stopping at READ_BYTES starves no stream
 
     def read(self, wait: float) -> list[Delivery]:
-        """Return prefetched or new deliveries, blocking for at most `wait` seconds."""
+        """Return prefetched or new deliveries, blocking for at most `wait` seconds.
+
+        Raises:
+            TransportError: Redis is unavailable, or reads keep failing although the groups were recreated.
+        """
         if self._subscription.usable is None:
             return []
         try:
             found = self._held.prefetcher.take() or self._read_from(self._subscription.readable, wait)
             self._has_backlog = len(found) >= self._sizer.count
+            self._failed_reads = 0
             return found
         except (GroupLost, StreamUnusable) as error:
+            self._failed_reads += 1
+            if self._failed_reads > _MAX_REOPENS:
+                raise
             _log.warning(
                 "consumer %s is recreating its consumer groups: %s",
                 self._consumer.name,

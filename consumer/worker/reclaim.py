@@ -50,6 +50,7 @@ class Reclaimer:
             self._subscription.open()
         started = time.monotonic()
         found, missing, more = self._scanner.claim(self._subscription.readable, self._sizer.count)
+        self._subscription.record_reclaim(self._scanner.refusal)
         self._scan_seconds += time.monotonic() - started
         if found or missing:
             self._observe(Claimed(self._consumer.name, len(found), missing))

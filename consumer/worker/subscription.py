@@ -39,6 +39,7 @@ class Subscription:
         self.usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self.opened = False  # this worker's name may be registered in the groups
         self.unreadable: dict[str, float] = {}  # unreadable streams, with the time of the next warning
+        self.cannot_reclaim = False
         self.held_back: set[str] = set()  # streams whose older events are being backfilled first
         self.gaps_timer = Timer()  # trigger it after opening a gap
         self._lanes_timer = Timer()
@@ -76,6 +77,16 @@ class Subscription:
             self.usable = None
             raise next(iter(unusable.values()))
         self._check_lanes()
+
+    def record_reclaim(self, refusal: TransportError | None) -> None:
+        """Record whether the server refuses to reclaim deliveries, and log when it starts to."""
+        if refusal and not self.cannot_reclaim:
+            _log.warning(
+                "cannot reclaim abandoned deliveries: %s; run `consumer doctor`",
+                refusal,
+                extra={"action": "reclaim_refused"},
+            )
+        self.cannot_reclaim = refusal is not None
 
     def _check_lanes(self) -> None:
         """Check each topic's lane count against the relay's. Runs periodically, since the relay may start later.

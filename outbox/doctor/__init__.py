@@ -6,6 +6,7 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `findings`: findings, their severity and the warning thresholds.
 - `examination`: connections for the checks, and the collector of their findings.
 - `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
+- `function_checks`: checks of the built-in PostgreSQL functions that hosted services may refuse.
 - `redis_checks`: checks of Redis settings, persistence, replication and ACL permissions.
 - `clock_checks`: the check for clock skew.
 - `outbox_checks`: checks of the outbox tables, retention, consumer groups and publishing.
@@ -26,6 +27,7 @@ from outbox.doctor.findings import (
     split_remedy,
     warning,
 )
+from outbox.doctor.function_checks import check_functions
 from outbox.doctor.postgres_checks import (
     check_grants,
     check_partition_privileges,
@@ -36,7 +38,14 @@ from outbox.doctor.postgres_checks import (
     tables,
     transactions,
 )
-from outbox.doctor.redis_checks import check_acl, check_redis_servers, query_servers, redis, stream_unusable
+from outbox.doctor.redis_checks import (
+    check_acl,
+    check_redis_servers,
+    check_scripts,
+    query_servers,
+    redis,
+    stream_unusable,
+)
 from outbox.doctor.relay import examine
 
 __all__ = [
@@ -45,11 +54,13 @@ __all__ = [
     "Finding",
     "Limits",
     "check_acl",
+    "check_functions",
     "check_grants",
     "check_partition_privileges",
     "check_publications",
     "check_purge_privileges",
     "check_redis_servers",
+    "check_scripts",
     "clocks",
     "connect",
     "dangerous",

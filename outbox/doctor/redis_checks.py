@@ -175,6 +175,10 @@ def _replication(facts: ServerFacts) -> Iterator[Finding]:
         )
     if facts.node:
         yield ok("redis-cluster", "cluster mode is on and REDIS_URL is a cluster URL")
+    elif int(info.get("cluster_enabled", 0)) and "cluster_state" not in info:
+        yield ok(
+            "redis-cluster", "cluster mode is on and CLUSTER is blocked, so REDIS_URL is used as a single endpoint"
+        )
     elif int(info.get("cluster_enabled", 0)):
         yield warning(
             "redis-cluster",
@@ -244,6 +248,28 @@ def check_acl(router: Router, streams: Sequence[str], side: Literal["relay", "co
             yield warning("redis-rights", f"{what} (a placeholder name, because no stream exists yet)", do)
     if not refused:
         yield ok("redis-rights", "this user may run all required commands")
+
+
+def check_scripts(router: Router, streams: Sequence[str], settings: RelaySettings | None = None) -> Iterator[Finding]:
+    """Check that the server accepts every script, and the commands that `check_acl` cannot probe.
+
+    Args:
+        settings: The relay's settings, which select the durability commands.
+    """
+    used = {"WAIT": settings.wait_replicas, "WAITAOF": settings.wait_aof != "no"} if settings else {}
+    stream = max(streams, key=is_queue, default=_PROBE_STREAM)  # a queue needs the most features
+    refused: dict[str, list[str]] = {}
+    for name, reason in router.streams.refused_features(stream, [name for name in used if used[name]]).items():
+        refused.setdefault(one_line(reason).partition(", with args")[0], []).append(name)
+    for reason, names in refused.items():
+        what = f"the server refuses {', '.join(names)}: {reason}"
+        do = "Allow it for this user, or choose a service that supports it (docs/operations/cluster.md#hosted-servers)."
+        if set(names) <= {"SUBSCRIBE"}:
+            yield warning("redis-scripts", f"{what}; idle workers poll for jobs instead", do)
+        else:
+            yield error("redis-scripts", what, do)
+    if not refused:
+        yield ok("redis-scripts", "the server accepts all required scripts")
 
 
 def stream_unusable(stream: str, failure: StreamUnusable) -> Finding:

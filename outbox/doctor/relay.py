@@ -7,9 +7,10 @@ from contextlib import closing
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import Finding, Limits
+from outbox.doctor.function_checks import check_functions
 from outbox.doctor.outbox_checks import OutboxFacts, check_groups, check_outbox, check_publishing, check_retention
 from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
-from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_wait_settings, query_servers
+from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, check_wait_settings, query_servers
 from outbox.postgres.roles import PUBLISHING, ROLES
 from outbox.settings import RelaySettings
 from outbox.store import (
@@ -37,6 +38,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
             examination.add(check_redis_servers(servers, limits, settings.max_memory_share))
             examination.add(check_wait_settings(servers, settings))
             examination.add(check_acl(router, known.streams, "relay"))
+            examination.add(check_scripts(router, known.streams, settings))
             examination.add(check_groups(router, known.progress, limits))
             if known.published is not None:
                 examination.add(check_publishing(router, known.published, known.progress, settings))
@@ -58,6 +60,8 @@ def _check_database(
         return
     examination.add(database(known.facts))
     if not known.facts.transactions:
+        return
+    if not examination.add(check_functions(connection, "outbox", known.facts.in_recovery)):
         return
     examination.add(transactions(connection, known.facts, limits))
     if not examination.add(tables(connection, "outbox", settings.schema_name, PUBLISHING)):

@@ -27,7 +27,12 @@ def load_environment(files: Sequence[Path]) -> None:
         SettingsError: A file is unreadable or has a malformed line. The message omits the line's text.
     """
     if files:
-        load_dotenv(stream=io.StringIO("\n".join(map(_read, files))))
+        try:
+            load_dotenv(stream=io.StringIO("\n".join(map(_read, files))))
+        except UnicodeEncodeError as error:
+            raise SettingsError(
+                f"--env-file: the locale's encoding, {error.encoding}, cannot represent a value; set PYTHONUTF8=1"
+            ) from None
     for name in filter(_READ_DIRECTLY.fullmatch, list(os.environ)):
         os.environ[name] = clean(os.environ[name])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import unicodedata
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, SecretStr
@@ -26,6 +27,8 @@ def check_schema(name: str) -> str:
     Raises:
         SettingsError: The name is invalid or starts with ``pg_``.
     """
+    if isinstance(name, str) and not unicodedata.is_normalized("NFC", name) and not _SCHEMA.fullmatch(name):
+        raise SettingsError(f"schema: has accents as separate characters; write it in Unicode NFC; got {name!a}")
     if not isinstance(name, str) or not _SCHEMA.fullmatch(name) or len(name.encode()) > 63:
         raise SettingsError(
             f"schema: must be letters, digits, '_', '-', '.', '$' or spaces, at most 63 bytes; got {name!r}"

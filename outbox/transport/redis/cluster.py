@@ -8,8 +8,7 @@ streams in one read. Here, each node is a separate `Server`.
 * A node failure or slot migration gives `StreamUnusable` for the affected streams. The transport is unavailable only if
   no node reports a healthy cluster.
 * A command is resent only after MOVED or ASK, which guarantee that it did not run.
-* A command can address only one slot, so each stream is read by its own thread. A reply that arrives after `read` has
-  returned goes to the next call. Each stream has at most one read in flight, which preserves its order.
+* A command can address only one slot, so streams are read with `ParallelReads`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import Mapping, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import redis
@@ -27,19 +26,14 @@ from redis.crc import key_slot
 
 from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
 from outbox.settings.redis_url import Host
-from outbox.transport.redis.servers import Call, Command, ReadBuilder, Server
+from outbox.transport.redis.reads import ParallelReads, ReadBuilder
+from outbox.transport.redis.servers import Call, Command, Server
 
-#: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
-_MAX_READERS = 256
 _MAX_NODE_THREADS = 64
 #: Maximum attempts for a redirected call. Nodes can learn of a slot migration at different times.
 _MAX_ATTEMPTS = 5
 #: Cooldown after a node times out, so that it does not keep delaying streams on other nodes.
 _COOLDOWN_SECONDS = 5.0
-#: Allowance for a late blocking timeout: the server checks ten times per second (setting ``hz``).
-_LATE_SECONDS = 0.15
-#: Time to wait for in-flight reads on close. Entries that a longer read receives are later claimed by other workers.
-_CLOSE_SECONDS = 1.0
 
 _STATE: tuple[Call, ...] = (("", (b"CLUSTER", b"INFO")), ("", (b"CLUSTER", b"SLOTS")))
 
@@ -56,6 +50,7 @@ class Cluster:
         self._seeds = list(seeds)
         self._options = {"max_connections": 1 << 20, **options}
         self._closed = False
+        self._reads = ParallelReads(lambda key, command: self.run([(key, command)])[0])
         self._reset()
         _clusters.add(self)
 
@@ -66,10 +61,6 @@ class Cluster:
         self._current = threading.Event()  # set while the slot map is presumed current
         self._lock = threading.Lock()
         self._node_pool = ThreadPoolExecutor(_MAX_NODE_THREADS, thread_name_prefix="outbox-node")
-        self._readers = ThreadPoolExecutor(_MAX_READERS, thread_name_prefix="outbox-read")
-        self._reads: dict[tuple[tuple[str, str], str], Future[Any]] = {}
-        self._reads_deadline = 0.0
-        self._failures: list[TransportError] = []  # one at most
 
     # --- calls ---
 
@@ -170,7 +161,8 @@ class Cluster:
                     return
                 last = error or f"{_name(host)} reports that the cluster is down"
             code = last.code if isinstance(last, TransportError) else "CLUSTERDOWN"
-            raise TransportUnavailable(f"no node reports a healthy cluster; last reply: {last}", code)
+            hint = "; for a single endpoint that blocks CLUSTER, use redis://" if code in ("NOPERM", "ERR") else ""
+            raise TransportUnavailable(f"no node reports a healthy cluster; last reply: {last}{hint}", code)
 
     def nodes(self) -> Mapping[str, Server]:
         self._refresh_slots()
@@ -181,50 +173,15 @@ class Cluster:
     def read(
         self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
     ) -> list[Any]:
-        if self._failures:
-            raise self._failures.pop()
-        deadline = time.monotonic() + block_seconds + _LATE_SECONDS
-        self._reads_deadline = max(self._reads_deadline, deadline)
-        started = [self._start_read(reader, key, command([key])) for key in keys if (reader, key) not in self._reads]
-        if not block_seconds:
-            wait(started)
-        while True:
-            replies = self._collect(reader)
-            in_flight = [future for key in keys if (future := self._reads.get((reader, key)))]
-            if replies or self._failures or not in_flight or time.monotonic() >= deadline:
-                break
-            wait(in_flight, max(0.0, deadline - time.monotonic()), FIRST_COMPLETED)
-        if self._failures and not replies:
-            raise self._failures.pop()
-        return replies
-
-    def _start_read(self, reader: tuple[str, str], key: str, command: tuple[Any, ...]) -> Future[Any]:
-        future = self._readers.submit(lambda: self.run([(key, command)])[0])
-        self._reads[reader, key] = future
-        return future
-
-    def _collect(self, reader: tuple[str, str]) -> list[Any]:
-        """Return the replies of completed reads, and save the first error for `read` to raise."""
-        replies = []
-        for owner, key in [each for each, future in self._reads.items() if each[0] == reader and future.done()]:
-            try:
-                reply = self._reads.pop((owner, key)).result()
-            except TransportError as error:
-                reply = error
-            if isinstance(reply, TransportError):
-                self._failures = self._failures or [reply]
-            elif reply:
-                replies.append(reply)
-        return replies
+        return self._reads.read(reader, keys, command, block_seconds)
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
-        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_deadline - time.monotonic())))
-        return {reader: self._collect(reader) for reader in {reader for reader, _ in self._reads}}
+        return self._reads.unread()
 
     def close(self) -> None:
         self._closed = True
-        for executor in (self._node_pool, self._readers):
-            executor.shutdown(wait=False, cancel_futures=True)
+        self._node_pool.shutdown(wait=False, cancel_futures=True)
+        self._reads.close()
         for server in self._servers.values():
             server.close()
 

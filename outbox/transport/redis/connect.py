@@ -35,6 +35,7 @@ def connect(url: str, *, timeout_seconds: float, block_seconds: float = 0.0) -> 
     if address.kind == "cluster":
         return Cluster(address.hosts, options)
     if address.kind == "server":
+        options.setdefault("max_connections", 1 << 20)  # a sharded endpoint needs one connection per stream
         return Server(redis.Redis.from_pool(redis.ConnectionPool(**options)))
     sentinel_options: dict[str, Any] = defaults | {"socket_timeout": timeout_seconds} | (address.sentinel_options or {})
     if source and source.file:  # the callback is for the data servers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,6 +12,13 @@ from outbox.errors import (
     TransportError,
 )
 from outbox.transport.redis.servers import Server, answer
+
+#: The codes NOPERM and ERR are also used for single keys and bad arguments, so only the text identifies a refusal.
+_REFUSAL = re.compile(
+    r"no permissions to run|can't run this command|unknown (redis )?(sub)?command|unsupported command"
+    r"|command .*(not allowed|not supported|disabled)",
+    re.IGNORECASE,
+)
 
 
 def is_too_old(version: str) -> bool:
@@ -25,6 +33,11 @@ def query_optional(server: Server, *command: Any) -> Any:
         return answer(server, "", command)
     except StreamUnusable:
         return None
+
+
+def is_refusal(reply: object) -> bool:
+    """Return whether the server denies or lacks the command itself, whatever its keys."""
+    return isinstance(reply, StreamUnusable) and _REFUSAL.search(str(reply)) is not None
 
 
 def parse_info(reply: bytes) -> dict[str, str]:
@@ -45,5 +58,7 @@ def raise_unless_recoverable(replies: Iterable[Any]) -> None:
     A lost group or stream has no pending list. Entries on an unavailable node are later claimed and deduplicated.
     """
     for reply in replies:
-        if isinstance(reply, TransportError) and not isinstance(reply, GroupLost | StreamUnusable):
+        if is_refusal(reply) or (
+            isinstance(reply, TransportError) and not isinstance(reply, GroupLost | StreamUnusable)
+        ):
             raise reply

@@ -19,6 +19,7 @@ class Script:
 
     text: str
     sha: str
+    name: str = ""
 
     @classmethod
     def of(cls, *names: str, flags: str = "") -> Script:
@@ -26,7 +27,18 @@ class Script:
         text = (f"#!lua flags={flags}\n" if flags else "") + "".join(
             (files("outbox.transport") / f"{name}.lua").read_text() for name in names
         )
-        return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
+        script = cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest(), names[-1])
+        LOADED[script.name] = script
+        return script
+
+    def dry_run(self) -> str:
+        """Return a variant that the server compiles with the same flags, but that returns before any command."""
+        flags, _, body = self.text.partition("\n") if self.text.startswith("#!") else ("", "", self.text)
+        return f"{flags}\ndo return 0 end\n{body}"
+
+
+#: Every script by name, for the doctor commands.
+LOADED: dict[str, Script] = {}
 
 
 #: Runs a script once per (stream, arguments) pair, returning errors as replies.

@@ -10,6 +10,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol
 
 import redis
@@ -20,6 +21,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from outbox.errors import GroupLost, StreamUnusable, TransportError, TransportUnavailable
 from outbox.text.redaction import redact
+from outbox.transport.redis.reads import ParallelReads, ReadBuilder
 
 Command = tuple[Any, ...]
 Call = tuple[str, Command]
@@ -27,8 +29,6 @@ Call = tuple[str, Command]
 _SUBSCRIBE_SECONDS = 1.0
 #: Redis enlarges the query buffer of a connection for arguments above this size.
 _LARGE_BYTES = 32 * 1024
-#: Builds the read command for one key, or for several keys on the same server.
-ReadBuilder = Callable[[Sequence[str]], Command]
 
 
 class Servers(Protocol):
@@ -64,10 +64,11 @@ class Servers(Protocol):
 
 
 class Server:
-    """A single server, accessed through any redis-py client."""
+    """A single server or sharded endpoint, accessed through any redis-py client."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._client = client
+        self._sharded_reads: ParallelReads | None = None  # set by the first CROSSSLOT reply
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
         try:
@@ -94,10 +95,17 @@ class Server:
     def read(
         self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
     ) -> list[Any]:
-        return [answer(self, "", command(keys))]
+        if self._sharded_reads is None:
+            try:
+                return [answer(self, "", command(keys))]
+            except StreamUnusable as error:
+                if error.code != "CROSSSLOT":
+                    raise
+            self._sharded_reads = ParallelReads(partial(answer, self))
+        return self._sharded_reads.read(reader, keys, command, block_seconds)
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
-        return {}
+        return self._sharded_reads.unread() if self._sharded_reads else {}
 
     def nodes(self) -> Mapping[str, Server]:
         return {"": self}
@@ -107,6 +115,8 @@ class Server:
         return self._client.pubsub()  # type: ignore[no-any-return,no-untyped-call]  # redis-py has no types for it
 
     def close(self) -> None:
+        if self._sharded_reads:
+            self._sharded_reads.close()
         self._client.close()
 
 
@@ -214,7 +224,9 @@ def translated(error: RedisError) -> TransportError:
     if isinstance(error, RedisConnectionError | RedisTimeoutError):
         return _with_cause(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)
     code = getattr(error, "status_code", None) or _CODES.get(type(error).__name__) or text.partition(" ")[0]
-    if not code.isupper():  # old versions of the client drop ERR from the text
+    if text.removeprefix("ERR ").startswith("CROSSSLOT"):  # a proxy may prefix the code with ERR
+        code = "CROSSSLOT"
+    elif not code.isupper():  # old versions of the client drop ERR from the text
         code = "ERR"
     if code in ("NOGROUP", "UNBLOCKED"):
         return _with_cause(GroupLost(f"Redis: {text}", code), error)

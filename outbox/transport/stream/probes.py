@@ -44,7 +44,7 @@ PROBES: dict[str, list[Command]] = {
         (b"EVAL", "return 0", 0),
         (b"EVALSHA", "0" * 40, 0),
     ],
-    # Used by the queue scripts of both roles. List pushes cannot be probed without side effects.
+    # Used by the queue scripts of both roles. See also `QUEUE_WRITES`.
     "queue": [
         (b"EVAL", "return 0", 0),
         (b"EVALSHA", "0" * 40, 0),
@@ -86,6 +86,18 @@ RECOVERY_PROBES: dict[str, list[Command]] = {
         (b"HDEL", METADATA_KEY, _MISSING_GROUP),
     ],
 }
+#: Queue commands that have no harmless form. They are checked with ``redis.acl_check_cmd``, which does not run them.
+QUEUE_WRITES: list[tuple[str, ...]] = [
+    ("LPUSH", STREAM_KEY, ""),
+    ("RPUSH", STREAM_KEY, ""),
+    ("HSETNX", STREAM_KEY, "", ""),
+    ("SADD", STREAM_KEY, ""),
+    ("SMEMBERS", STREAM_KEY),
+    ("PUBLISH", f"{STREAM_KEY}:x", ""),
+    ("SUBSCRIBE", f"{STREAM_KEY}:x"),
+]
+#: Arguments with which the durability commands return immediately.
+WAIT_PROBES: dict[str, tuple[int, ...]] = {"WAIT": (0, 1), "WAITAOF": (0, 0, 1)}
 #: Probes for key access. Once all commands are verified on one stream, these suffice for the other streams.
 KEY_ACCESS_COMMANDS = (b"XRANGE", b"XADD", b"XACK", b"HMGET", b"HSET", b"LLEN", b"ZADD")
 #: Additional commands that both roles need in a cluster.

@@ -19,6 +19,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Literal
 
+from outbox.envelope import is_queue
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.naming import topic_of
 from outbox.transport.redis.cluster import Cluster
@@ -27,7 +28,7 @@ from outbox.transport.redis.replies import query_optional, raise_unless_recovera
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import claiming, lookup
-from outbox.transport.stream.diagnostics import denied_probes, server_facts
+from outbox.transport.stream.diagnostics import denied_probes, refused_features, server_facts
 from outbox.transport.stream.probes import (
     CLUSTER_PROBES,
     KEY_ACCESS_COMMANDS,
@@ -267,6 +268,14 @@ class StreamTransport(RelayedTransport):
             command_name(probe)
             for _, probe in denied_probes(self._servers, self._key, [(stream, probe) for probe in probes])
         ]
+
+    def refused_features(self, stream: str, waits: Sequence[str] = ()) -> dict[str, str]:
+        """Return the server's error for each script or feature that it refuses. The probes have no effect.
+
+        Raises:
+            TransportUnavailable: The server is unavailable.
+        """
+        return refused_features(self._servers, self._key(stream), is_queue(stream), waits)
 
     def closed(self, streams: Sequence[str], side: Literal["relay", "consumer"]) -> list[str]:
         """Return the streams whose entries or markers the current user may not read or write, in one round trip.

@@ -182,3 +182,8 @@ def test_env_file_option(
     with pytest.raises(SystemExit, match="0"):
         outbox.cli.main()
     assert "~shop:{" in capsys.readouterr().out
+
+
+def test_decomposed_accents_in_a_schema_name_are_explained() -> None:
+    with pytest.raises(SettingsError, match=r"OUTBOX_SCHEMA: .*NFC"):
+        RelaySettings(**URLS, schema_name="cafe\u0301")
