@@ -23,6 +23,7 @@ class StreamFailures:
         self._context = context
         self.codes: dict[str, str] = {}  # error code per failing stream
         self._logged_at: dict[str, float] = {}  # when each failure was last logged
+        self.uninspectable: set[str] = set()  # successful publishing does not clear these streams' failures
 
     def record(self, name: str, error: TransportError) -> None:
         """Record a failure. An unchanged error is logged once per `_REMIND_SECONDS`."""
@@ -40,8 +41,10 @@ class StreamFailures:
 
     def clear(self, name: str) -> None:
         """Record that a stream has recovered."""
-        self.codes.pop(name, None)
+        if name not in self.uninspectable:
+            self.codes.pop(name, None)
 
     def retain(self, names: Collection[str]) -> None:
         """Discard the failures of all other streams."""
         self.codes = {name: code for name, code in self.codes.items() if name in names}
+        self.uninspectable.intersection_update(names)

@@ -14,6 +14,7 @@ from outbox.relay.streams import Streams
 from outbox.relay.trimming import Trimmer
 from outbox.scheduler import Timer
 from outbox.store import Connection
+from outbox.transport.redis.replies import is_refusal
 
 
 class StreamInspector:
@@ -58,6 +59,7 @@ class StreamInspector:
 
     def _inspect(self, connection: Connection, name: str, counts: Counts) -> None:
         stream = self._streams.get(name)
+        self._failures.uninspectable.discard(name)
         try:
             if stream is None:
                 self._trimmer.trim_idle(name)
@@ -68,6 +70,8 @@ class StreamInspector:
             raise
         except TransportError as error:
             self._failures.record(name, error)
+            if is_refusal(error):
+                self._failures.uninspectable.add(name)
             return
         if stream.current or stream.paused:
             self._failures.clear(name)

@@ -18,6 +18,7 @@ from consumer.worker import Worker
 from outbox import Job, doctor, record
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
+from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, streams_of
 from tests.support.backfill import BackfillHarness, handlers
@@ -74,14 +75,15 @@ def test_sharded_endpoint_delivers_backfills_and_reports(sharded: BackfillHarnes
 
 
 @contextmanager
-def running(worker: Worker) -> Iterator[Callable[[], Any]]:
-    """Run the worker in a thread, and yield a function that returns its health."""
-    thread = threading.Thread(target=worker.run)
+def running(process: Relay | Worker) -> Iterator[Callable[[], Any]]:
+    """Run a relay or worker in a thread, and yield a function that returns its health."""
+    (heartbeat,) = process.pulses.values()
+    thread = threading.Thread(target=process.run)
     thread.start()
     try:
-        yield lambda: worker.pulses["worker-0"].check("worker-0", 600)
+        yield lambda: heartbeat.check("loop", 600)
     finally:
-        worker.stop()
+        process.stop()
         thread.join()
 
 
@@ -103,6 +105,22 @@ def test_refused_command_backs_off_and_fails_readiness(
         assert len(caplog.records) <= 5
         site.redis.execute_command("ACL", "SETUSER", "default", f"+{command}")
         eventually(lambda: health().status == "ok" and site.applied() == ids and not site.pending())
+
+
+def test_relay_that_cannot_inspect_streams_publishes_but_is_not_ready(site: BackfillHarness) -> None:
+    site.write(1)
+    site.start_worker(handlers()).run_once()
+    relay = site.start_relay(trim_seconds=0.3)
+    with running(relay) as health:
+        eventually(lambda: site.length() == 1 and health().status == "ok")
+        site.redis.execute_command("ACL", "SETUSER", "default", "-xinfo|consumers")
+        eventually(lambda: health().status == "waits")
+        for length in range(2, 6):
+            site.write(1)
+            eventually(lambda length=length: site.length() == length)
+            assert health().status == "waits"
+        site.redis.execute_command("ACL", "SETUSER", "default", "+xinfo|consumers")
+        eventually(lambda: health().status == "ok")
 
 
 def redis_findings(url: str, stream: str, **settings: Any) -> list[doctor.Finding]:
