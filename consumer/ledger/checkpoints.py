@@ -56,13 +56,11 @@ class StoredCheckpoints:
         server: Identifies the running server and the database.
         seqs: The latest checkpoint of each requested writer that the database knows.
         positions: Per stream, the batch through which the database is complete, or None for no batch.
-        ages: Per stream, the seconds since its position was stored.
     """
 
     server: str
     seqs: Mapping[uuid.UUID, int]
     positions: Mapping[str, str | None]
-    ages: Mapping[str, float]
     refusal: Refusal | None
 
 
@@ -76,16 +74,13 @@ class Checkpoints(ConsumerQueries):
                 SELECT coalesce(json_object_agg(writer, seq), '{{{{}}}}') FROM {{consumer_checkpoints}}
                 WHERE consumer = %(consumer)s AND writer = ANY (%(writers)s::uuid[])
             ), coalesce(json_object_agg(stream, position), '{{{{}}}}'),
-            coalesce(json_object_agg(stream, extract(epoch FROM now() - updated_at)), '{{{{}}}}'),
             extract(epoch FROM max(refused_until) - min(refused_since))::float8,
             extract(epoch FROM now() - max(refused_until))::float8
             FROM {{consumer_positions}} WHERE consumer = %(consumer)s
         """
-        [(server, seqs, positions, ages, lasted, quiet)] = self._transact(
-            connection, statement, writers=uuid_array(writers)
-        )
+        [(server, seqs, positions, lasted, quiet)] = self._transact(connection, statement, writers=uuid_array(writers))
         refusal = None if lasted is None else Refusal(lasted, quiet)
-        return StoredCheckpoints(server, {uuid.UUID(name): seq for name, seq in seqs.items()}, positions, ages, refusal)
+        return StoredCheckpoints(server, {uuid.UUID(name): seq for name, seq in seqs.items()}, positions, refusal)
 
     def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:
         """Create a writer at checkpoint 0 and return the server's identity.
@@ -119,11 +114,17 @@ class Checkpoints(ConsumerQueries):
     def save_positions(
         self, connection: Connection, positions: Mapping[str, str | None], writer: uuid.UUID, seq: int
     ) -> None:
-        """Store positions if the database has the writer's checkpoint `seq`. None keeps a stored position."""
+        """Store positions if the database has the writer's checkpoint `seq`.
+
+        A stored position is kept if the new one is None or the stream has a pending gap.
+        """
         statement = """
             INSERT INTO {consumer_positions} AS p (consumer, stream, position)
-            SELECT %(consumer)s, stream, position FROM unnest(%(streams)s::text[], %(positions)s::text[])
-                AS new (stream, position)
+            SELECT %(consumer)s, stream, CASE WHEN NOT EXISTS (
+                SELECT FROM {consumer_gaps} g
+                WHERE g.consumer = %(consumer)s AND g.stream = new.stream AND g.state = 'pending'
+            ) THEN position END
+            FROM unnest(%(streams)s::text[], %(positions)s::text[]) AS new (stream, position)
             WHERE EXISTS (
                 SELECT FROM {consumer_checkpoints}
                 WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(seq)s

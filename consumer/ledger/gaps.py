@@ -6,6 +6,8 @@ Invariants:
   consumer's first start, and ``expired`` is beyond the outbox's retention.
 * Every change of a gap's range replaces `request` and is conditional on its old value. A reply from the relay therefore
   takes effect at most once, and never on a gap that was reopened since.
+* A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
+  and the gap is closed regardless, the gap that the failover opens therefore covers that page.
 """
 
 from __future__ import annotations
@@ -70,9 +72,13 @@ class Gaps(ConsumerQueries):
             after: ``acked/basis`` (see `GroupState`) of the batch through which this database is complete, or None.
         """
         statement = """
+            WITH reset AS (
+                UPDATE {consumer_positions} SET position = NULL
+                WHERE consumer = %(consumer)s AND stream = %(stream)s AND %(after)s::text IS NULL
+            )
             INSERT INTO {consumer_gaps} AS g (consumer, stream, state, cause, after, progress_at)
             VALUES (%(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
-                    CASE WHEN %(cause)s = 'restored' THEN now() END)
+                    CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END)
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
                              WHEN split_part(excluded.after, '/', 1)::numeric < split_part(g.after, '/', 1)::numeric

@@ -142,9 +142,8 @@ class GapTracker:
                 return min(delay, _PAGE_SECONDS), True
             channel.delete_reply(name, gap.stream)
             # A comparison that waits for the group's acknowledgements returns the same position.
-            return (
-                0.0 if reply.done or reply.listed or reply.after != gap.after else min(_PAGE_SECONDS, _IDLE_SECONDS)
-            ), True
+            has_advanced = reply.done or reply.listed or reply.after != gap.after
+            return 0.0 if has_advanced else _PAGE_SECONDS, True
         if request.resend.is_due():
             channel.send(name, gap.stream, request_for(gap))
             request.resend.reset(_RESEND_SECONDS)
