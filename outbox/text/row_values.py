@@ -42,6 +42,8 @@ _VALUES_FOLLOW: Final = re.compile(
 #: Limits on the parameters or inputs that are examined, per error.
 _MAX_VALUES, _MAX_VALUE_CHARACTERS = 10_000, 10_000
 _MAX_VALIDATION_ERRORS: Final = 5
+#: Smaller integers in the location of a validation error are taken for list indexes.
+_MAX_INDEX: Final = 1000
 #: Leading characters by which a shortened copy of an error's text is recognized.
 _ANCHOR: Final = 12
 
@@ -83,11 +85,11 @@ def examine(error: BaseException) -> Sensitive | None:
     if any(_is_a(inner, driver, "Error") for driver in ("psycopg", "psycopg2")):
         diag = inner.diag
         parts = tuple(filter(None, (diag.message_detail, diag.message_hint, diag.context)))
-        message = _postgres_message(inner, parameters)
+        message = _postgres_message(inner)
         primary = diag.message_primary or str(inner)
         quoting = parts if message == primary else (primary, *parts)
         values = [value for text in quoting for value in _VALUE_PART.findall(text)]
-        return Sensitive(message, (*_texts(error), *parts), (values, parameters))
+        return Sensitive(message, (*_texts(error), *quoting), (values, parameters))
     if inner is not error:  # a type's conversion failed, or another driver did
         message = "the statement failed; the message is withheld because it can contain row values"
         return Sensitive(message, _texts(error), (_VALUE_PART.findall(str(inner)), parameters))
@@ -116,7 +118,7 @@ class ValueFilter:
         return _hide(text, self._words)
 
 
-def _postgres_message(error: Any, parameters: object) -> str:
+def _postgres_message(error: Any) -> str:
     state, primary = error.diag.sqlstate or getattr(error, "sqlstate", None), error.diag.message_primary
     if not state:  # raised by the driver, which quotes the values that it cannot convert
         is_data_error = any(kind.__name__ == "DataError" for kind in type(error).__mro__)
@@ -124,8 +126,9 @@ def _postgres_message(error: Any, parameters: object) -> str:
     if not primary:
         return f"SQLSTATE {state}"
     unquoted = _QUOTED.sub(HIDDEN, primary)
-    if error.diag.source_function == "exec_stmt_raise":  # PL/pgSQL's RAISE: the application's own text
-        return _hide(unquoted, _words(parameters))
+    if error.diag.source_function == "exec_stmt_raise":  # PL/pgSQL's RAISE can interpolate any value, unquoted
+        location = (error.diag.context or "PL/pgSQL").partition("\n")[0]
+        return f"SQLSTATE {state} in {location}"
     if state.startswith("22") and state not in _VALUE_FREE:
         known = _DATA_EXCEPTION.match(primary) or _DATA_EXCEPTION.match(unquoted)
         return f"{known.group()} (SQLSTATE {state})" if known else f"SQLSTATE {state}"
@@ -138,9 +141,31 @@ def _postgres_message(error: Any, parameters: object) -> str:
 def _validation_message(title: str, errors: list[Any]) -> str:
     """List locations and error types. pydantic's messages are omitted, because some quote the input."""
     first = errors[:_MAX_VALIDATION_ERRORS]
-    listed = [f"{'.'.join(map(str, item['loc'])) or 'input'}: {item['type']}" for item in first]
+    fields = _declared_fields()
+
+    def location(parts: Iterable[str | int]) -> str:  # the keys of a dictionary are values
+        shown = (
+            part if part in fields or (isinstance(part, int) and 0 <= part < _MAX_INDEX) else HIDDEN for part in parts
+        )
+        return ".".join(map(str, shown)) or "input"
+
+    listed = [f"{location(item['loc'])}: {item['type']}" for item in first]
     more = f" and {len(errors) - len(listed)} more" if len(errors) > len(listed) else ""
     return f"invalid {title} ({', '.join(listed)}{more})"
+
+
+def _declared_fields() -> set[str | None]:
+    """Return the field names and aliases of all pydantic models, because an error does not refer to its model."""
+    from pydantic import BaseModel
+
+    names: set[str | None] = set()
+    models = BaseModel.__subclasses__()
+    while models:
+        model = models.pop()
+        models += model.__subclasses__()
+        for name, field in model.model_fields.items():
+            names.update((name, field.alias))
+    return names
 
 
 def _is_a(error: BaseException, package: str, name: str) -> bool:

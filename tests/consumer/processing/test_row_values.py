@@ -136,15 +136,24 @@ def test_a_safe_copy_passes_through_the_log_formatter(errors: list[tuple[Excepti
         assert SafeError(copy).exception() is copy
 
 
-def test_plpgsql_message_keeps_its_text_without_parameters(engine: sqlalchemy.Engine) -> None:
+def test_plpgsql_message_is_replaced_by_its_location(engine: sqlalchemy.Engine) -> None:
     with engine.connect() as connection:
         connection.exec_driver_sql(
             "CREATE FUNCTION pg_temp.debit(name text) RETURNS void LANGUAGE plpgsql "
             "AS 'BEGIN RAISE EXCEPTION USING MESSAGE = ''insufficient funds: '' || name; END'"
         )
-        error = caught(lambda: connection.execute(text("SELECT pg_temp.debit(:v)"), {"v": SECRET[:6]}))
-    assert SafeError(error).summary() == "RaiseException: insufficient funds: ***"
-    assert "S3cr3t" not in outputs(chained(error, f"failed: {error}"))
+        error = caught(lambda: connection.execute(text("SELECT pg_temp.debit('S3c' || 'r3t')")))
+    assert "debit(text) line 1" in SafeError(error).summary()
+    for copied in (error, error.orig.diag.message_primary):
+        assert "S3cr3t" not in outputs(chained(error, f"failed: {copied}"))
+
+
+def test_dictionary_keys_are_removed_from_validation_errors() -> None:
+    class Ledger(pydantic.BaseModel):
+        balances: list[dict[str, int]]
+
+    error = caught(lambda: Ledger(balances=[{"S3cr3t": "x"}]))
+    assert "balances.0.***: int_parsing" in SafeError(error).summary()
 
 
 def test_values_are_removed_from_copied_text(errors: list[tuple[Exception, str]]) -> None:
