@@ -89,6 +89,7 @@ class Checkpointer:
         self._processor, self._observe = processor, context.observe
         self._queries = Checkpoints(self._group, context.settings.schema_name)
         self._gaps = Gaps(self._group, context.settings.schema_name)
+        self._topics = context.consumer.topics
         redis = self._transport.streams if isinstance(self._transport, Router) else self._transport
         self._store = redis.checkpoints if isinstance(redis, RelayedTransport) else None
         self._streams = list(streams)
@@ -218,6 +219,9 @@ class Checkpointer:
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
         error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
         self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
+        if is_copy and isinstance(self._transport, Router) and self._transport.reports:
+            with suppress(TransportError):
+                self._transport.reports.write_refusal(self._group, self._topics)
         if is_copy and self._refusal_log.is_due():
             self._refusal_log.reset(_REMIND_SECONDS)
             _log.error("%s", error, extra={"action": "copy_refused"})

@@ -1,8 +1,8 @@
 """The current problems, shared by `outbox status`, `outbox top` and the dashboard. The doctor checks configuration.
 
-A check is a function of an `Overview` that queries no server. Level ``error`` means that events are not flowing, and
-fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in `Status`, add a
-check to `_CHECKS`, and list its code in docs/operations/monitoring.md.
+A check is a function of an `Overview` that queries no server. Level ``error`` means that events are delayed or may be
+lost, and fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in
+`Status`, add a check to `_CHECKS`, and list its code in docs/operations/monitoring.md.
 """
 
 from __future__ import annotations
@@ -61,6 +61,13 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
     )
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
+    if consumer.refused_seconds is not None and consumer.refused_seconds <= _CURRENT_REPORT_SECONDS:
+        yield error(
+            "database-copy",
+            f"consumer {name} runs with two databases, and one of them is refused as a copy",
+            "Run consumer doctor with production's database to see which. Stop the consumers of the copy, and give it "
+            "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
+        )
     if retrying:
         what = _describe(retrying, noun, " awaiting retry")
         if _total(retrying) >= thresholds.max_failing or _oldest(retrying) > thresholds.max_age_seconds:

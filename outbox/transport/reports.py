@@ -1,7 +1,8 @@
 """Consumers' status reports, which let `outbox status` describe a consumer whose database it cannot read.
 
-The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. Reports are
-advisory: delivery never depends on them. They contain no payloads or error messages.
+The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. A worker
+whose database is refused writes the field ``NAME refused`` instead, which the accepted workers do not overwrite.
+Reports are advisory: delivery never depends on them. They contain no payloads or error messages.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Literal
 
 from outbox.errors import StreamUnusable
@@ -22,6 +23,7 @@ SUMMARY_ROWS: Final = 10_000
 #: Dead letters up to this age count as `FailureSummary.recent`.
 RECENT_SECONDS: Final = 300.0
 
+_REFUSED: Final = " refused"
 _WRITE: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
 _READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
 
@@ -70,6 +72,7 @@ class ConsumerStatus:
         topics: Its topics, or its queues as ``queue/NAME``.
         paused: The limit that has paused it: ``dead_letters`` or ``waiting``.
         reported_seconds: Time since a worker last reported. None if there is no report.
+        refused_seconds: Time since a worker reported that its database is refused as a copy, if one has.
     """
 
     name: str
@@ -78,6 +81,7 @@ class ConsumerStatus:
     paused: str | None = None
     reported_seconds: float | None = None
     gaps: list[GapSummary] = field(default_factory=list)
+    refused_seconds: float | None = None
 
 
 class ConsumerReports:
@@ -106,6 +110,10 @@ class ConsumerReports:
         )
         answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
 
+    def write_refusal(self, name: str, topics: Sequence[str]) -> None:
+        """Report that one of a consumer's databases is refused as a copy."""
+        self.write(name + _REFUSED, topics, (), None)
+
     def read(self) -> dict[str, ConsumerStatus]:
         """Return the reports by consumer. Skips malformed ones, and returns none if the ACL denies access."""
         try:
@@ -116,12 +124,16 @@ class ConsumerReports:
         for name, value in zip(flat[::2], flat[1::2], strict=True):
             with suppress(ValueError, KeyError, TypeError, OverflowError):
                 reports[name.decode()] = _parse(name.decode(), value, int(now))
+        for field_name in [name for name in reports if name.endswith(_REFUSED)]:
+            refusal, name = reports.pop(field_name), field_name.removesuffix(_REFUSED)
+            report = reports.get(name) or ConsumerStatus(name, refusal.topics)
+            reports[name] = replace(report, refused_seconds=refusal.reported_seconds)
         return reports
 
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
         try:
-            return bool(answer(self._servers, self._key, (b"HDEL", self._key, name)))
+            return bool(answer(self._servers, self._key, (b"HDEL", self._key, name, name + _REFUSED)))
         except StreamUnusable:
             return False
 

@@ -5,12 +5,18 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
+from consumer import Consumer
 from consumer.cli import app
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
+from consumer.ledger.gap_reports import summarize_gap
+from consumer.ledger.gaps import list_gaps
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from outbox.errors import DatabaseUnavailable
+from outbox.operations import detailed_overview
+from outbox.operations.problems import problems
+from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
 from tests.support.waiting import eventually
 
@@ -161,3 +167,50 @@ def test_doctor_reports_a_copy_and_a_restore(scene):
     assert level(copy) == ("database-copy", "error")
     scene.age()
     assert level(copy) == ("checkpoints", "error")
+
+
+def test_failover_during_a_backfill_does_not_skip_its_page(scene):
+    """The gap is polled, and closed on the strength of Redis, before the next check notices the failover."""
+    first = scene.worker()
+    backup = back_up_then_apply(scene, first)
+    first.close()
+    scene.production.restore(backup)
+    worker = scene.worker()
+    for _ in range(3):
+        check(worker)
+    standby = scene.production.backup()
+    scene.apply(worker, 0)
+    scene.production.restore(standby)
+    worker._subscription.gaps_timer.trigger()
+    worker.run_once()
+    check(worker)
+    worker._subscription.gaps_timer.trigger()
+    scene.apply(worker, 0)
+
+
+def test_unused_topic_is_not_reported_after_a_restore(scene):
+    consumer = Consumer("ledger", topics=[TOPIC, "refunds"])
+    consumer.on("credited")(note)
+    worker = scene.worker(consumer=consumer)
+    scene.production.restore(back_up_then_apply(scene, worker))
+    check(worker)
+    scene.production.db.execute("UPDATE consumer_gaps SET progress_at = progress_at - interval '1 hour'")
+    gaps = list_gaps(scene.production.db, "public")
+    found = {gap.stream: summarize_gap(gap) for gap in gaps if gap.state == "pending"}
+    assert (found[TOPIC].condition, found["refunds"]) == ("stalled", None)
+
+
+def test_status_fails_while_a_database_is_refused(scene):
+    def codes():
+        found = detailed_overview(scene.outbox.settings(), redis_seconds=30)
+        return {each.code for each in problems(found) if each.level == "error"}
+
+    active = scene.worker()
+    refused = scene.worker(scene.database(back_up_then_apply(scene, active)))
+    refusal(refused)
+    assert "database-copy" not in codes()
+    check(active)
+    refusal(refused)
+    active._fetcher.limits.timer.trigger()
+    check(active)
+    assert "database-copy" in codes()
