@@ -13,6 +13,9 @@ from tests.support.relay_harness import version_order
 def unsettled(world: World) -> list[str]:
     """Describe the remaining work."""
     found = [f"{g['name'].decode()}: {g['pending']} deliveries are pending" for g in world.groups() if g["pending"]]
+    for group in world.groups():  # a worker does not read a stream during its backfill
+        if unread := world.redis.xrange(world.key, b"(" + group["last-delivered-id"]):
+            found.append(f"{group['name'].decode()}: {len(unread)} entries are unread")
     if waiting := world.one("SELECT count(*) FROM public.message_failures"):
         found.append(f"{waiting} events are in message_failures")
     if gaps := world.one("SELECT count(*) FROM public.consumer_gaps"):
