@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -137,6 +138,7 @@ def main() -> int:
     parser.add_argument("--verbose", action="store_true", help="print each proof's report")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     given = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes
     found: dict[str, dict[str, float | None]] = (
         json.loads(PROGRESS.read_text()) if PROGRESS.exists() and not given.afresh else {}
     )
