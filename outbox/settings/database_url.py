@@ -49,7 +49,7 @@ def parse(url: str) -> tuple[str, dict[str, Any]]:
             raise ValueError(f"contains more than one @; {ESCAPES}")
         query = _translate(query)
         url = f"{location}{'' if location.count('/') > 2 else '/'}?{query}" if query else location
-    elif not re.match(r"\w+\s*=", url):
+    elif url and not re.match(r"\w+\s*=", url):
         raise ValueError(_FORMS)
     try:
         parameters = conninfo_to_dict(url)

@@ -76,8 +76,7 @@ class Server:
                 pipeline.response_callbacks = {}  # rebound, because the client shares the original mapping
                 add: Callable[..., Any] = pipeline.execute_command
                 for name, *arguments in (*(command for _, command in calls), *then):
-                    # Tracing libraries that wrap redis-py require the name to be a string.
-                    add(name.decode() if isinstance(name, bytes) else name, *arguments, **{NEVER_DECODE: True})
+                    add(_command_name(name), *arguments, **{NEVER_DECODE: True})
                 replies = pipeline.execute(raise_on_error=False)
         except RedisError as error:  # connection-level whatever its code, so not specific to a stream
             found = translated(error)
@@ -185,6 +184,12 @@ class Listener:
         if pubsub is not None:
             with suppress(RedisError, OSError):
                 pubsub.close()
+
+
+def _command_name(name: bytes | str) -> str:
+    """Return the name as a string, which tracing libraries that wrap redis-py require."""
+    text = name.decode() if isinstance(name, bytes) else name
+    return "info" if text == "INFO" else text  # redis-py decodes the reply to "INFO" despite NEVER_DECODE
 
 
 def answer(server: Server | Servers, key: str, command: Command) -> Any:
