@@ -117,23 +117,43 @@ def _format_duration(value: float, units: dict[str, int]) -> str:
 # --- commands ------------------------------------------------------------------------------------------------------
 
 
+#: Options that mean the same in every command. The page's introduction describes them.
+COMMON_OPTIONS = {"--schema", "--json", "--yes", "--dry-run", "--log-level", "--log-format"}
+
+
 def commands(application: typer.Typer) -> Iterator[str]:
-    """Render each command with its arguments and options."""
+    """Render each command, describing a repeated option only where it first appears."""
     outbox.cli.commands.unwrap_help(application)
-    yield from _command(typer.main.get_command(application), str(application.info.name))
+    yield from _command(typer.main.get_command(application), str(application.info.name), {})
 
 
-def _command(command: Any, name: str) -> Iterator[str]:
-    if not (group := getattr(command, "commands", None)):
-        shown = [param for param in command.params if not param.hidden]
-        arguments = [param for param in shown if param.param_type_name == "argument"]
-        usage = " ".join([name, *map(_argument, arguments), *(["[OPTIONS]"] if len(shown) > len(arguments) else [])])
-        yield f"\n### {name}\n\n```text\n{usage}\n```\n\n{_markdown(command.help)}\n"
-        if shown:
-            yield "| argument or option | default | meaning |\n|---|---|---|"
-            yield from map(_parameter, shown)
-    for each, inner in (group or {}).items():
-        yield from _command(inner, f"{name} {each}")
+def _command(command: Any, name: str, described: dict[str, str]) -> Iterator[str]:
+    """Render a command or group. `described` maps each rendered option to the command that describes it."""
+    if group := getattr(command, "commands", None):
+        for each, inner in group.items():
+            yield from _command(inner, f"{name} {each}", described)
+        return
+    shown = [param for param in command.params if not param.hidden]
+    arguments = [param for param in shown if param.param_type_name == "argument"]
+    usage = " ".join([name, *map(_argument, arguments)])
+    yield f"\n### {name}\n"
+    if arguments:
+        yield f"`{usage}`\n"
+    yield _markdown(re.split(r"\n\s*Example:", command.help)[0]) + "\n"
+    common = []
+    repeated: dict[str, list[str]] = {}
+    for param in shown:
+        line = _parameter(param)
+        if param.opts[0] in COMMON_OPTIONS:
+            common.append(f"`{param.opts[0]}`")
+        elif (first := described.setdefault(line, name)) == name:
+            yield line
+        elif param not in arguments:
+            repeated.setdefault(first, []).append(f"`{param.opts[0]}`")
+    for first, options in repeated.items():
+        yield f"* {', '.join(options)}: as for [{first}](#{first.replace(' ', '-')})."
+    if common:
+        yield f"* {', '.join(common)}"
 
 
 def _argument(param: Any) -> str:
@@ -143,21 +163,28 @@ def _argument(param: Any) -> str:
 
 def _parameter(param: Any) -> str:
     default = param.default
-    shown = "" if default is None or default is False or callable(default) else f"`{default}`"
+    shown = "" if default is None or default is False or callable(default) else f" Default: `{default}`."
     if param.param_type_name == "argument":
-        return f"| `{_argument(param)}` | {shown} | {_markdown(param.help)} |"
+        return f"* `{_argument(param)}`: {_markdown(param.help)}{shown}"
     value = "" if param.is_flag else " " + (param.metavar or param.name.rpartition("_")[2].upper())
     names = ", ".join(f"`{name}{value}`" for name in (*param.opts, *param.secondary_opts))
-    return f"| {names} | {shown} | {_markdown(param.help)} |"
+    return f"* {names}: {_markdown(param.help)}{shown}"
 
 
 # --- tables, errors, wire, API -------------------------------------------------------------------------------------
 
 
+#: Tables that applications and operators query. The others hold internal state, so their columns are not listed.
+QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters", "message_failures"}
+
+
 def tables(module: Any) -> Iterator[str]:
     """Render tables and columns from ``info={"doc": …}`` and ``doc=…`` in the metadata."""
     for table in module.metadata().tables.values():
-        yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}\n\n| column | type | meaning |\n|---|---|---|"
+        yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}"
+        if table.name not in QUERIED_TABLES:
+            continue
+        yield "\n| column | type | meaning |\n|---|---|---|"
         for column in table.columns:
             key = "primary key" if column.primary_key else "" if column.nullable else "not null"
             kind = str(column.type.compile(dialect=dialect())).lower().replace(" with time zone", "tz")
@@ -173,13 +200,13 @@ def errors() -> Iterator[str]:
         text, _, attributes = text.partition("\n\nAttributes:\n")
         meaning, _, remedy = text.partition("\n\nTo do: ")
         assert remedy, f"{name} has no 'To do:' paragraph in its docstring"
-        retryable = "yes" if kind.retryable else "no"
+        retryable = " Retryable." * kind.retryable
         parent = kind.__bases__[0]
         inheritance = f" Subclass of [{parent.__name__}](#{parent.__name__.lower()})." * (
             parent is not outbox.errors.OutboxError
         )
-        yield f"\n## {name}\n\n{_markdown(meaning)}{inheritance}\n"
-        yield f"* **Retryable:** {retryable}\n* **Action:** {_markdown(remedy)}"
+        yield f"\n## {name}\n\n{_markdown(meaning)}{inheritance}{retryable}\n"
+        yield f"**Action:** {_markdown(remedy)}" + "\n" * bool(attributes)
         for attribute in re.split(r"\n(?=    \w)", attributes) if attributes else []:
             field, _, label = attribute.strip().partition(": ")
             yield f"* `{field}`: {_markdown(label)}"
