@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import redis
-from redis.client import NEVER_DECODE, PubSub
+from redis.client import NEVER_DECODE, CaseInsensitiveDict, PubSub
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError, RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
@@ -73,7 +73,7 @@ class Server:
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
         try:
             with self._client.pipeline(transaction=False) as pipeline:
-                pipeline.response_callbacks = {}  # rebound, because the client shares the original mapping
+                pipeline.response_callbacks = CaseInsensitiveDict({})  # the client shares the original mapping
                 add: Callable[..., Any] = pipeline.execute_command
                 for name, *arguments in (*(command for _, command in calls), *then):
                     add(_command_name(name), *arguments, **{NEVER_DECODE: True})
