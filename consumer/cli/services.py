@@ -10,6 +10,7 @@ import typer
 from consumer.cli.loading import load_or_report
 from consumer.cli.options import Schema, Target, load_settings
 from consumer.operations.doctor import examine
+from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import draining
 from consumer.runtime.supervisor import Supervisor
 from consumer.runtime.threads import WorkerPool
@@ -58,6 +59,7 @@ def run(
         schema, strict, **{name: number for name, number in concurrency.items() if number is not None}
     )
     install_console_handler(log_format, processes=settings.processes, threads=settings.threads)
+    check_monkey_patching()
     log = logging.getLogger("consumer")
     if settings.processes > 1:
         supervisor = Supervisor(

@@ -69,7 +69,7 @@ class Forker:
 
     def on_parent_exit(self, end: Callable[[], object]) -> None:
         def wait() -> None:
-            os.read(self._alive[0], 1)
+            select.select([self._alive[0]], [], [])  # under gevent, os.read would block every thread
             end()
 
         threading.Thread(target=wait, name="parent", daemon=True).start()
