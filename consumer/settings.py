@@ -19,17 +19,14 @@ class ConsumerSettings(Settings):
 
     # --- Processes
 
-    #: Number of processes that `consumer run` forks (`--processes`). A supervisor replaces any that exit, and counts a
-    #: crash against the event that caused it. A single process runs unsupervised. See docs/operations/concurrency.md.
-    #: Default 1.
+    #: Number of processes that `consumer run` forks (`--processes`). See docs/operations/concurrency.md. Default 1.
     processes: int = Field(default=1, ge=1, le=256)
     #: Threads per process (`--threads`), each with its own connections. Useful for I/O-bound handlers. Default 1.
     threads: int = Field(default=1, ge=1, le=256)
     #: This process's name in the group; must be unique among running ones. Default: host, process id and a random part.
     process_name: str | None = Field(default=None, min_length=1, max_length=200)
-    #: Seconds that running handlers have to finish after SIGTERM. The process then releases its deliveries without
-    #: counting them and exits with code 75 (docs/operations/running.md#stopping-a-consumer). Set it at least 5 seconds
-    #: below the process manager's SIGKILL timeout. Default 20.
+    #: Seconds that running handlers have to finish after SIGTERM. See docs/operations/running.md#stopping-a-consumer.
+    #: Default 20.
     drain_seconds: float = Field(default=20.0, ge=0, le=86_400)
     #: Seconds without renewal before other processes reclaim a delivery. Processing may take longer, because claims are
     #: renewed three times per period (docs/explanation/architecture.md#claims). For jobs, see
@@ -48,16 +45,14 @@ class ConsumerSettings(Settings):
     #: Maximum deliveries per read of each stream, per acknowledgement and per `on_batch` call. The worker takes fewer
     #: to stay within about 4 MiB and half a second of handler time (100 ms for jobs). Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
-    #: Whether every commit waits for the disk. Otherwise events that are read together share a flush before they are
-    #: acknowledged, and a PostgreSQL crash can undo and repeat about 50 ms of handler calls. Each event takes effect
-    #: once either way. Default: true for jobs, false for events.
+    #: Whether every commit waits for the disk. See docs/how-to/handlers.md#durable-commits. Default: true for jobs,
+    #: false for events.
     durable_commits: bool | None = None
     #: Maximum seconds that a read blocks for new entries. Values above 1 act as 1, so that an idle worker notices
     #: SIGTERM promptly. Default 1.
     block_seconds: float = Field(default=1.0, gt=0, le=30)
     #: Executions after which a connection prepares a statement, or `never`. Preparing speeds up handlers by about 20%.
-    #: A number also applies through PgBouncer, which must be 1.22 or later with `max_prepared_statements`; otherwise
-    #: startup fails. Default: 5 on direct connections, never through a pooler.
+    #: See docs/operations/pgbouncer.md#prepared-statements. Default: 5 on direct connections, never through a pooler.
     prepare_threshold: Annotated[int, Field(ge=0, le=1000)] | Literal["never"] | None = None
 
     # --- Failures
@@ -73,9 +68,8 @@ class ConsumerSettings(Settings):
     gap_seconds: float = Field(default=3600.0, ge=0)
     #: Reading pauses while this many events are scheduled for retry, as new ones would likely fail too. Default 10000.
     max_waiting: int = Field(default=10_000, ge=1, le=10_000_000)
-    #: The consumer pauses at this many dead letters within the window (in seconds), which suggests a systemic failure.
-    #: It resumes when they leave the window or are requeued or discarded. A limit of 0 disables this. Defaults 1000 and
-    #: 600.
+    #: The consumer pauses at this many dead letters within the window, in seconds. See
+    #: docs/operations/dead-letters.md#when-the-consumer-pauses. A limit of 0 disables this. Defaults 1000 and 600.
     dead_letter_limit: int = Field(default=1000, ge=0, le=1_000_000)
     dead_letter_window_seconds: float = Field(default=600.0, gt=0, le=86_400)
 
@@ -83,16 +77,11 @@ class ConsumerSettings(Settings):
 
     #: Schema of the consumer's tables. Default `public`.
     schema_name: SchemaName = Field(default="public", validation_alias="CONSUMER_SCHEMA")
-    #: Days to retain ledger rows and the versions of inactive keys. `Order.NEXT` versions never expire, nor do those of
-    #: keys that have dead letters. To prevent duplicate effects, it must exceed `OUTBOX_RETENTION_SECONDS` by a day,
-    #: and the sum of that and `OUTBOX_STREAM_KEEP_SECONDS` by an hour; this is checked at startup and while running.
-    #: Rows are retained longer if the outbox still has older events (a group lags), or another consumer in the schema
-    #: has a higher setting. Default 30.
+    #: Days to retain ledger rows and the versions of inactive keys. `Order.NEXT` versions never expire. It must exceed
+    #: the outbox retention; see docs/how-to/retention.md#choose-retention-periods. Default 30.
     ledger_retention_days: int = Field(default=30, ge=1, le=3650)
     #: Days to retain dead letters. Must be at least `CONSUMER_LEDGER_RETENTION_DAYS`, so that a dead letter does not
-    #: expire before its ledger row. A deleted dead letter was never applied and cannot be requeued (see
-    #: docs/operations/dead-letters.md). Each process deletes up to 500 at a time, for this consumer only. Default:
-    #: forever.
+    #: expire before its ledger row. Each process deletes up to 500 at a time, for this consumer only. Default: forever.
     dead_letter_retention_days: int | None = Field(default=None, ge=1, le=36_500)
     #: Days per ledger partition, and the number of partitions created in advance. Defaults 7 and 4.
     ledger_partition_days: int = Field(default=7, ge=1, le=365)

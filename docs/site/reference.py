@@ -139,7 +139,9 @@ def _command(command: Any, name: str, described: dict[str, str]) -> Iterator[str
     yield f"\n### {name}\n"
     if arguments:
         yield f"`{usage}`\n"
-    yield _markdown(re.split(r"\n\s*Example:", command.help)[0]) + "\n"
+    # The introduction lists the services' exit codes (70 to 78), and --help has the examples.
+    paragraphs = [each for each in command.help.split("\n\n") if not re.match(r"\s*(Example:|Exit code 7)", each)]
+    yield _markdown("\n\n".join(paragraphs)) + "\n"
     common = []
     repeated: dict[str, list[str]] = {}
     for param in shown:
@@ -175,7 +177,7 @@ def _parameter(param: Any) -> str:
 
 
 #: Tables that applications and operators query. The others hold internal state, so their columns are not listed.
-QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters", "message_failures"}
+QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters"}
 
 
 def tables(module: Any) -> Iterator[str]:
@@ -220,11 +222,11 @@ def wire() -> Iterator[str]:
 
 def metrics(exporter: str) -> Iterator[str]:
     """Render the metrics of one exporter: relay, consumer, both or state."""
-    yield "| metric | kind | labels | unit | meaning |\n|---|---|---|---|---|"
+    yield "| metric | kind | labels | meaning |\n|---|---|---|---|"
     for metric in outbox.metrics.METRICS:
         if metric.exporter == exporter:
             labels = ", ".join(f"`{label}`" for label in metric.labels)
-            yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.unit} | {_markdown(metric.help)} |"
+            yield f"| `{metric.name}` | {metric.kind} | {labels} | {_markdown(metric.help)} |"
 
 
 def api() -> Iterator[str]:

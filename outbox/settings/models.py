@@ -184,8 +184,7 @@ class RelaySettings(Settings):
     # --- Retention
 
     #: How long the outbox retains published and acknowledged events for replay, reconciliation and repair, in seconds.
-    #: Consumers check their ledger retention against it. Events that a group has not acknowledged are retained longer,
-    #: which also extends ledger retention. Default 7 days.
+    #: See docs/how-to/retention.md. Default 7 days.
     retention_seconds: int = Field(default=7 * 86_400, ge=60, le=10 * 365 * 86_400)
     #: How long streams retain entries that every group has acknowledged, in seconds. It counts toward the required
     #: ledger retention, because a recreated group receives these entries again. Default 60.
