@@ -15,13 +15,13 @@ from consumer.cli.options import (
     ListLimit,
     Name,
     OptionalName,
-    Reason,
     Schema,
     Since,
     Target,
     Topic,
     Type,
     Until,
+    WaitingReason,
     load_settings,
     open_operations,
 )
@@ -123,7 +123,7 @@ def _print_problems(consumers: Iterable[ConsumerStatus]) -> None:
 
 
 def waiting(
-    name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
+    name: Name, id: Ids = None, reason: WaitingReason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: ListLimit = None, as_json: Json = False, schema: Schema = None,
 ) -> None:  # fmt: skip
     """List events waiting for a retry, a handler or an earlier version. Changes nothing.

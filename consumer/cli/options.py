@@ -51,11 +51,24 @@ REASONS = (
     "too_large",
     "undecodable",
 )
+
+
+def _complete_reason(incomplete: str) -> list[str]:
+    return [reason for reason in REASONS if reason.startswith(incomplete)]
+
+
 Reason = Annotated[
     str | None,
     typer.Option(
         help="Only this reason, as shown by `consumer status`, e.g. attempts.",
-        autocompletion=lambda incomplete: [reason for reason in REASONS if reason.startswith(incomplete)],
+        autocompletion=_complete_reason,
+    ),
+]
+WaitingReason = Annotated[
+    str | None,
+    typer.Option(
+        help="Only this reason, as shown by `consumer status`, e.g. failed or no_handler.",
+        autocompletion=_complete_reason,
     ),
 ]
 Type = Annotated[str | None, typer.Option(help="Only events of this type.")]

@@ -30,7 +30,7 @@ def register_status_pages(app: Flask, sources: Sources, cache: StatusCache) -> N
             stages=summary.stages(result.value) if result.value else [],
             topics=summary.most_delayed(topics, _OVERVIEW_TOPICS),
             omitted_topics=max(0, len(topics) - _OVERVIEW_TOPICS),
-            queues=cache.queues.get().value or [],
+            queues=cache.queues.get(),
             problems=problems,
             pages=summary.DETAIL_PAGES,
             sparkline=lambda name: sparkline_points(list(cache.history.series(name))),

@@ -28,8 +28,9 @@ class Topic:
     subscribers: list[str] = field(default_factory=list)  # only for a topic on which nothing was ever recorded
 
     @property
-    def entries(self) -> int:
-        return sum(stream.entries for stream in self.streams)
+    def entries(self) -> int | None:
+        """The number of stream entries, or None if a stream cannot be inspected."""
+        return None if any(stream.error for stream in self.streams) else sum(stream.entries for stream in self.streams)
 
     @property
     def unpublished(self) -> int | None:
@@ -135,7 +136,7 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
 
 def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
     count, age = unsealed(overview), oldest(age for _, age in overview.status.unsealed.values())
-    caption = f"not sealed yet, oldest {format_duration(age or 0)}" if count else "no backlog"
+    caption = f"awaiting a relay, oldest {format_duration(age or 0)}" if count else "no backlog"
     return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
 
 
@@ -197,6 +198,7 @@ DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
     "topic-unknown": None,
+    "topic-unread": None,
     "group-behind": None,
     "consumer-absent": None,
     "consumer-stalled": None,

@@ -9,6 +9,7 @@ from contextlib import closing
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.gap_reports import summarize_gap
+from consumer.ledger.inspection import summarize_failures
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.settings import ConsumerSettings
@@ -39,12 +40,13 @@ from outbox.doctor import (
     warning,
 )
 from outbox.errors import StreamUnusable
-from outbox.operations.problems import gap_problem, unknown_topic
+from outbox.operations.problems import consumer_problems, gap_problem, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
-from outbox.text.formatting import format_duration
+from outbox.text.formatting import format_duration, plain
 from outbox.transport import Router, StreamInfo, replay_stream, streams_of
+from outbox.transport.reports import ConsumerStatus, FailureSummary
 
 #: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
 _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
@@ -126,6 +128,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)
+        failures = summarize_failures(connection, ledger.schema, ledger.consumer)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.existing(connection)
         gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
@@ -147,8 +150,19 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     else:
         yield _retention_holder(holder, ledger.schema)
     yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
+    yield _failing(ledger, failures)
     yield from _failures(ledger, totals)
     yield _paused(ledger, settings, recent)
+
+
+def _failing(ledger: Ledger, failures: list[FailureSummary]) -> Finding:
+    """Apply the rule of `outbox status`. Only a warning, because an error would block the deployment of a fix."""
+    schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
+    for problem in consumer_problems(ConsumerStatus(ledger.consumer, [], failures)):
+        if problem.code == "consumer-failing":
+            do = f"Inspect the errors: consumer waiting {ledger.consumer}{schema}."
+            return warning("consumer-failing", plain(problem.what), do)
+    return ok("consumer-failing", "handler failures are below the thresholds of `outbox status`")
 
 
 def _failures(ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float | None]]) -> Iterator[Finding]:

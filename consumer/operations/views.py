@@ -43,6 +43,10 @@ def format_time(instant: datetime) -> str:
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
+#: Length of an error message in text lists.
+_LISTED_ERROR_CHARACTERS = 200
+
+
 def failure_line(item: FailedMessage) -> str:
     """Format a dead letter or waiting event as one line."""
     columns = [
@@ -53,7 +57,7 @@ def failure_line(item: FailedMessage) -> str:
         f"version {'-' if item.version is None else item.version}",
         str(item.event_id or "-"),
         format_count(item.attempts, "attempt"),
-        plain(item.error_class),
+        _error_summary(item),
         f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
     ]
     if item.cut:
@@ -63,6 +67,16 @@ def failure_line(item: FailedMessage) -> str:
     if item.give_up_at is not None:
         columns.append(f"until {format_time(item.give_up_at)}")
     return "  ".join(columns)
+
+
+def _error_summary(item: FailedMessage) -> str:
+    """Format the error class and the start of the stored message, from which row values were already removed."""
+    text = item.error or item.error_class
+    if text and item.error_class and not text.startswith(item.error_class):
+        text = f"{item.error_class}: {text}"
+    if text and len(text) > _LISTED_ERROR_CHARACTERS:
+        text = text[:_LISTED_ERROR_CHARACTERS] + "…"
+    return plain(text)
 
 
 def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str, Any]:

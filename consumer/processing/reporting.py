@@ -115,13 +115,18 @@ class Reporter:
 
     def _dead_letter(self, item: Item, letter: DeadLetter) -> None:
         event, failure = item.event, item.failure
-        subject = f"{event.type} {event.id} of key {event.key!r}" if event else "an undecodable message"
+        subject = f"{event.type} {event.id}" if event else "an undecodable message"
+        if event and event.key is not None:
+            subject += f" with key {event.key!r}"
+        source = item.delivery.stream
+        if not event or str(event.id) not in item.delivery.receipt:  # a job's receipt repeats its ID
+            source += f" (entry {item.delivery.receipt})"
         name = self._consumer.name
         command = f"show {name} {event.id}" if event else f"list {name} --reason undecodable"
         is_first = failure is not None and self._dead_letters.record(_kind(item, failure)) == 1
         _log.error(
-            "moved to dead_letters (%s): %s, %s %s: %s; see: consumer dead %s",
-            letter.reason, subject, item.delivery.stream, item.delivery.receipt, letter.error, command,
+            "moved to dead_letters (%s): %s from %s: %s; see: consumer dead %s",
+            letter.reason, subject, source, letter.error, command,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
             exc_info=SafeError(failure.error).exception() if failure and is_first else None,
         )  # fmt: skip

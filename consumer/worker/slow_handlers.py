@@ -102,9 +102,10 @@ class SlowHandlerLog:
             setting, remedy = f"its timeout_seconds plus {_INTERRUPTED_SECONDS:g} s", "raise its timeout_seconds"
         else:
             setting, remedy = "CONSUMER_STANDSTILL_SECONDS", "raise that setting or give it a longer timeout_seconds"
+        advice = f"; /livez fails while a call exceeds {limit:g} s ({setting}); if this duration is expected, {remedy}"
         _log.log(
-            level, "consumer %s: %s %s %.1f s; /livez fails while a call exceeds %g s (%s); if this duration is "
-            "expected, %s", self._consumer, call, state, seconds, limit, setting, remedy,
+            level, "consumer %s: %s %s %.1f s%s", self._consumer, call, state, seconds,
+            advice if level >= logging.WARNING else "",  # an INFO record follows a warning that gave the advice
             extra={
                 "action": action, "consumer": self._consumer, "handler": call.function, "event_type": call.event.type,
                 "event_id": str(call.event.id), "seconds": round(seconds, 1), "limit_seconds": limit,

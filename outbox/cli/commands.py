@@ -218,11 +218,12 @@ def run_migrate(branch: schemas.Branch, roles: Mapping[str, Role], schema: str, 
 _LEVEL_LABELS = {"error": "FAIL", "warning": "warn", "ok": "ok"}
 
 
-def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everything: bool) -> None:
+def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everything: bool, note: str = "") -> None:
     """Print doctor findings, most severe first, and exit with the corresponding code.
 
     Args:
         everything: Also print the checks that passed. JSON output always includes them.
+        note: A line to print before the totals. JSON output omits it.
     """
     findings = [replace(finding, what=redact(finding.what)) for finding in findings]
     counts = Counter(finding.level for finding in findings)
@@ -234,6 +235,8 @@ def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everythi
             typer.echo(f"{_LEVEL_LABELS[finding.level]:4}  {finding.code}: {finding.what}")
             if finding.do:
                 typer.echo(f"      -> {finding.do}")
+        if note:
+            typer.echo(note)
         typer.echo(
             f"{format_count(counts['error'], 'error')}, {format_count(counts['warning'], 'warning')}, {counts['ok']} "
             "ok" + ("" if everything else " (--all shows them)")

@@ -25,6 +25,8 @@ from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
 from outbox.operations.problems import DEFAULT_THRESHOLDS, Thresholds, problems
 from outbox.transport.reports import SUMMARY_ROWS
 
+DOCTOR_NOTE = "Failing events and dead letters are not checked here: run `outbox status`."
+
 
 def doctor(
     schema: Schema = None,
@@ -40,7 +42,7 @@ def doctor(
     Example: as a deployment check: outbox doctor --strict
     """
     findings = examine(relay_settings(schema), Limits(transaction_seconds=transaction_seconds), consumer_schema_name())
-    report(findings, as_json=as_json, strict=strict, everything=everything)
+    report(findings, as_json=as_json, strict=strict, everything=everything, note=DOCTOR_NOTE)
 
 
 def status(

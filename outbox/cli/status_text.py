@@ -39,7 +39,7 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
     if found.redis_error:
         yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
-        yield f"topic {topic}: {format_count(count, 'event')} not sealed yet (oldest {_seconds(age)})"
+        yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
     queues = {QUEUE_PREFIX + queue.queue: queue for queue in overview.queues or ()}
     for stream in found.streams:
         yield ""
@@ -88,7 +88,9 @@ def _queue_lines(queue: QueueState, groups: Sequence[operations.GroupStatus]) ->
         f"{orphaned}, {counts['delayed']:,} delayed"
     )
     for group in groups:
-        progress = f"finished up to batch {group.acked_batch}"
+        progress = "all jobs acknowledged"
+        if group.unacknowledged:
+            progress = f"has unacknowledged jobs{_oldest(group.unacknowledged_seconds)}"
         yield f"  group {plain(group.name)}: {progress}{_failure_counts(group)}{_presence(group)}"
 
 

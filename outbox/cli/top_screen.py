@@ -22,6 +22,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from outbox.doctor.findings import Level
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
@@ -75,12 +76,14 @@ class Screen:
             else []
         )
         if last is None:
-            return Group(*_warnings(alerts or [f"waiting for the servers for {format_duration(age)}"], height, width))
+            alerts = alerts or [f"waiting for the servers for {format_duration(age)}"]
+            return Group(*_alert_lines([("error", alert) for alert in alerts], height, width))
         if not alerts and age > 2 * RESPONSE_TIMEOUT_SECONDS:
             alerts = [f"the servers have not responded for {format_duration(age)}"]
-        alerts += [f"{each.what}. {each.do}" for each in problems(last.found)]
+        labeled: list[tuple[Level, str]] = [("error", alert) for alert in alerts]
+        labeled += [(each.level, f"{each.what}. {each.do}") for each in problems(last.found)]
         head = [self._title(last), *self._rates(width)]
-        warnings = _warnings(alerts, max(1, (height - len(head)) // 2), width)
+        warnings = _alert_lines(labeled, max(1, (height - len(head)) // 2), width)
         rest = height - len(head) - len(warnings)
         queues = _queues(last, width, max(0, rest // 3 if last.found.status.streams else rest))
         streams = _streams(last, width, rest - (queues.row_count + 1 if queues else 0))
@@ -94,7 +97,7 @@ class Screen:
             time.strftime("%H:%M:%S"),
             f"relays {'?' if status.relays is None else status.relays}",
             f"batch {status.batch:,}",
-            f"{unsealed(last.found):,} not sealed",
+            f"{unsealed(last.found):,} awaiting a relay",
         ]
         if status.memory_share is not None:
             words.append(f"Redis memory {status.memory_share:.0%}")
@@ -120,17 +123,18 @@ def _bars(values: Sequence[float]) -> str:
     return "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
 
 
-def _warnings(alerts: Sequence[str], limit: int, width: int) -> list[Text]:
+def _alert_lines(alerts: Sequence[tuple[Level, str]], limit: int, width: int) -> list[Text]:
     """Wrap the alerts into at most `limit` lines. If they do not all fit, the last line counts the omitted ones."""
-    lines: list[str] = []
-    for number, alert in enumerate(alerts):
-        wrapped = textwrap.wrap(plain(alert), max(width, 20), initial_indent="! ", subsequent_indent="  ")
+    lines: list[tuple[str, str]] = []
+    for number, (level, alert) in enumerate(alerts):
+        label, style = ("FAIL  ", "bold red") if level == "error" else ("warn  ", "yellow")
+        wrapped = textwrap.wrap(plain(alert), max(width, 20), initial_indent=label, subsequent_indent=" " * len(label))
         room = limit - len(lines) - (number < len(alerts) - 1 and limit > 1)
         if lines and len(wrapped) > room:
-            lines.append(f"! and {len(alerts) - number} more: see `outbox status`")
+            lines.append((f"{label}and {len(alerts) - number} more: see `outbox status`", style))
             break
-        lines += wrapped[:room]
-    return [Text(line, style="bold red", no_wrap=True, overflow="ellipsis") for line in lines[:limit]]
+        lines += [(line, style) for line in wrapped[:room]]
+    return [Text(line, style=style, no_wrap=True, overflow="ellipsis") for line, style in lines[:limit]]
 
 
 #: Column priorities. A narrow terminal drops the lowest first.

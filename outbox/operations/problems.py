@@ -104,13 +104,25 @@ def gap_problem(gap: GapSummary) -> Finding:
 
 def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str) -> Finding:
     """Report a subscription to a topic without events, and suggest the most similar of the `existing` topics."""
-    similar = closest_name(queue_of(topic), (queue_of(each) for each in existing if is_queue(each) == is_queue(topic)))
     return warning(
         "topic-unknown",
         f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
-        (f"Did you mean {similar}? " if similar else "")
-        + "If the name is correct and its producer has not started yet, no action is needed.",
+        f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. If its producer "
+        "has not started yet, no action is needed. If the consumer is decommissioned, run "
+        f"`outbox drop-group {consumer}`, then `consumer forget {consumer}` once it has been stopped for an hour.",
     )
+
+
+def _suggestion(topic: str, candidates: Iterable[str]) -> str:
+    """Return a sentence that names the most similar topic or queue, or an empty string."""
+    names = (queue_of(each) for each in candidates if is_queue(each) == is_queue(topic) and each != topic)
+    similar = closest_name(queue_of(topic), names)
+    return f"Did you mean {similar}? " if similar else ""
+
+
+def _subscribed_topics(found: Overview) -> set[str]:
+    subscribed = {topic for consumer in found.status.consumers for topic in consumer.topics}
+    return subscribed | {topic_of(stream.stream) for stream in found.status.streams if stream.groups}
 
 
 def _total(failures: Sequence[FailureSummary]) -> int:
@@ -268,7 +280,8 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
         )
         start = f"Start it or, if it is decommissioned, run: outbox drop-group {name}"
         if not name:
-            yield error("consumer-absent", f"no consumer is running: {what}", "Start a consumer of this queue.")
+            do = f"{_suggestion(backlog.stream, _subscribed_topics(found))}Start a consumer of this queue."
+            yield error("consumer-absent", f"no consumer is running: {what}", do)
         elif idle is None:
             yield error("consumer-absent", f"consumer {name} is not running: {what}", start)
         elif backlog.progressing:
@@ -309,6 +322,19 @@ def _unknown_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
                 yield unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
 
 
+def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    subscribed = _subscribed_topics(found)
+    # A queue without a consumer is reported as consumer-absent.
+    streams = [each for each in found.status.streams if not each.error and not is_queue(each.stream)]
+    published = {topic_of(each.stream) for each in streams if each.entries}
+    for topic in sorted(published - subscribed):
+        yield warning(
+            "topic-unread",
+            f"topic {topic} has events but no consumer",
+            f"{_suggestion(topic, subscribed)}Check the topic name in the producer, or start a consumer.",
+        )
+
+
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
     if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
         yield warning(
@@ -327,5 +353,6 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _streams,
     _groups,
     _unknown_topics,
+    _unread_topics,
     _transactions,
 )

@@ -11,6 +11,7 @@ import pytest
 
 from outbox import doctor
 from outbox.cli.commands import report
+from outbox.cli.monitoring import DOCTOR_NOTE
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer
 from outbox.operations.problems import gap_problem, unknown_topic
@@ -50,7 +51,7 @@ def test_sample_matches_the_report(own_valkey: Callable[..., ValkeyServer], caps
     snapshot = _oldest_snapshot([OpenTransaction(4711, "psql", "admin", 5 * 3600, 1, True)], limits)
     passed = [doctor.ok("other", "passed")] * 32
     with pytest.raises(SystemExit):
-        report([snapshot, eviction, *passed], as_json=False, strict=False, everything=False)
+        report([snapshot, eviction, *passed], as_json=False, strict=False, everything=False, note=DOCTOR_NOTE)
     output = re.sub(r"VACUUM .*", "VACUUM …", capsys.readouterr().out)
     assert f"$ outbox doctor\n{output}" == shown("docs/reference/doctor.md", "doctor")
 

@@ -58,7 +58,7 @@ def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
         "cut": False,
         "causes": [],
     }
-    assert f"{first}  failed  payments credited  key A  version 7  {event}  8 attempts  ValueError  " in lines[0]
+    assert f"{first}  failed  payments credited  key A  version 7  {event}  8 attempts  ValueError: " in lines[0]
     assert lines[2].split("  ")[-1].endswith("to 2026-01-31T09:00:00Z")
     assert '"n"' not in cli.output("dead", "list", NAME)
     assert len(cli.output("dead", "list", NAME, "--limit", "2").splitlines()) == 2
@@ -87,7 +87,7 @@ def test_list_applies_its_limit_and_explains_empty_results(cli: DeadLetterComman
     )
     assert len(cli.output("dead", "list", NAME).splitlines()) == 100
     assert len(cli.numbers()) == 2500
-    assert cli.output("status") == "wallet: 0 waiting, 2,500 dead\n"
+    assert cli.output("status").splitlines()[-1] == "wallet: 0 waiting, 2,500 dead"
     assert len(cli.output("dead", "list", NAME, "--limit", "2400").splitlines()) == 2400
 
 

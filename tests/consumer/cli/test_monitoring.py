@@ -24,7 +24,7 @@ def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> No
     assert (second["reason"], second["give_up_at"]) == ("gap", "2030-01-01T00:00:00+00:00")
     assert [found["number"] for found in cli.json("waiting", NAME, "--reason", "gap")] == [second["number"]]
     lines = cli.output("waiting", NAME).splitlines()
-    assert f"{event}  3 attempts  ValueError" in lines[0]
+    assert f"{event}  3 attempts  ValueError: no  " in lines[0]
     assert lines[0].endswith("  next 2030-01-01T00:00:00Z")
     sums = cli.json("status", NAME)
     assert sums.pop("paused") is None
@@ -52,3 +52,19 @@ def test_status_reports_a_pause_at_the_dead_letter_limit(
     assert cli.output("status", NAME).startswith("paused: 3 dead letters within 60 s (CONSUMER_DEAD_LETTER_LIMIT)")
     monkeypatch.setenv("CONSUMER_DEAD_LETTER_LIMIT", "0")
     assert cli.json("status", NAME)["paused"] is None
+
+
+def test_lists_show_the_error_escaped_and_truncated(cli: DeadLetterCommands) -> None:
+    error = {"error_class": "ValueError", "error": "ValueError: one\ntwo\x1b" + "x" * 500}
+    cli.add_waiting(**error)
+    cli.add_dead_letter(uuid.uuid4(), **error)
+    for command in (["waiting"], ["dead", "list"]):
+        (line,) = cli.output(*command, NAME).splitlines()
+        assert "ValueError: one\\ntwo\\x1bxxx" in line
+        assert ("x…" in line, "x" * 200 in line) == (True, False)
+        assert cli.json(*command, NAME)[0]["error"] == error["error"]
+
+
+def test_waiting_help_suggests_a_reason_of_waiting_events(cli: DeadLetterCommands) -> None:
+    text = cli.output("waiting", "--help")
+    assert ("no_handler" in text, "attempts" in text) == (True, False)

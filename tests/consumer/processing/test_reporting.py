@@ -95,8 +95,10 @@ def test_dead_letter_log_names_the_event(
     batch = deliveries(entry("renamed", {"name": "B"}, subject="acc-7"), entry("renamed", version=1, subject=None))
     assert Processor(wallet(), engine).process(batch) == [DEAD, DEAD]
     lines = [r.getMessage() for r in caplog.records if r.levelno == logging.ERROR]
-    for line, key, delivery in zip(lines, ["'acc-7'", "None"], batch, strict=True):
-        assert f"renamed {delivery.fields[b'id'].decode()} of key {key}" in line
+    for line, key, delivery in zip(lines, [" with key 'acc-7'", ""], batch, strict=True):
+        assert (
+            f"renamed {delivery.fields[b'id'].decode()}{key} from {delivery.stream} (entry {delivery.receipt})" in line
+        )
 
 
 def test_one_debug_line_for_each_batch(

@@ -46,7 +46,7 @@ def test_slow_handler_is_logged_while_it_runs(
     for record in records:
         assert (record.consumer, record.handler) == ("wallet", handler.__qualname__)
         assert (record.event_type, record.event_id, record.limit_seconds) == ("slow", event_id, 0.4)
-        assert "CONSUMER_STANDSTILL_SECONDS" in record.getMessage()
+        assert ("CONSUMER_STANDSTILL_SECONDS" in record.getMessage()) == (record.action == "handler_slow")
     [loop] = loops
     assert loop.status == "stands still"
     assert event_id in loop.why

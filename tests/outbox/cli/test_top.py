@@ -64,10 +64,10 @@ def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
 
     unreachable = harness.settings(database_url="postgresql://nobody@127.0.0.1:1/none")
     screen.refresh(unreachable, "public")
-    assert any(line.startswith("! refresh failed") for line in render(screen, 150, 24))
+    assert any(line.startswith("FAIL  refresh failed") for line in render(screen, 150, 24))
     assert any(line.startswith(f"{TOPIC} ") for line in render(screen, 150, 24)), "the last snapshot remains"
     screen.refresh(harness.settings(redis_url="redis://127.0.0.1:1/0"), "public")
-    assert any(line.startswith("! Redis is unavailable") for line in render(screen, 150, 24))
+    assert any(line.startswith("FAIL  Redis is unavailable") for line in render(screen, 150, 24))
 
 
 def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
@@ -91,7 +91,7 @@ def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
         seen += os.read(ours, 65536)
         return text in seen
 
-    eventually(lambda: sees(b"3 not sealed"))
+    eventually(lambda: sees(b"3 awaiting a relay"))
     assert termios.tcgetattr(its) != before
     os.write(ours, b"xq")
     eventually(lambda: sees(b"\x1b[?1049l"), message="the terminal's own screen is back")
@@ -103,5 +103,5 @@ def test_without_a_terminal_it_prints_once(harness: RelayHarness, capsys: pytest
     harness.write(3)
     top.run(harness.settings(), "public", 1.0)
     shown = capsys.readouterr().out
-    assert "3 not sealed" in shown
+    assert "3 awaiting a relay" in shown
     assert "\x1b" not in shown

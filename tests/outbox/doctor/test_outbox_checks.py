@@ -129,4 +129,4 @@ def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarne
     relay.close()
     found = finding_for(harness, "stale-relay")
     assert f"{found.what}. {found.do}" == str(refused.value)
-    assert problems(overview(harness.settings())) == [found]
+    assert [each for each in problems(overview(harness.settings())) if each.level == "error"] == [found]

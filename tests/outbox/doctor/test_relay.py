@@ -56,7 +56,9 @@ def test_exit_code_and_output_follow_the_worst_finding(
         settings = harness.settings()
         done = run(settings, "--strict")
         assert (done.returncode, done.stderr) == (0, "")
-        assert done.stdout == f"0 errors, 0 warnings, {len(findings)} ok (--all shows them)\n"
+        note, totals = done.stdout.splitlines()
+        assert "`outbox status`" in note
+        assert totals == f"0 errors, 0 warnings, {len(findings)} ok (--all shows them)"
         assert len(run(settings, "--all").stdout.splitlines()) == len(findings) + 1
         redis_client(server).config_set("maxmemory", 0)
         assert run(settings).returncode == 0

@@ -25,15 +25,17 @@ from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
 from outbox.doctor import Finding
+from outbox.doctor.findings import dangerous
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.operations import detailed_overview, drop_group, opened, queues, status
 from outbox.operations.problems import Thresholds, problems
+from outbox.operations.rates import take_snapshot
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
-from tests.support.dashboard import client, log_in
+from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.probing import refusing_port
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -178,7 +180,7 @@ def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
     checked = run(harness, "status", "--check")
     assert (checked.exit_code, checked.stdout.split()[1]) == (1, "relay-missing:")
     drain(harness.relay())
-    assert current(harness) == []
+    assert levels(current(harness)) == {"topic-unread": "warning"}
 
 
 def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> None:
@@ -281,14 +283,15 @@ def test_misspelt_topic_is_shown_with_a_suggestion(
     drain(relay)
     consumer = wallet(topics=["ordres"])
     start_worker(consumer, database_url=url)
-    (problem,) = current(harness)
+    problem, unread = current(harness)
+    assert unread.code == "topic-unread"
     assert (problem.code, problem.level, "orders?" in problem.do) == ("topic-unknown", "warning", True)
     assert "group wallet" in run(harness, "status").stdout
     assert run(harness, "status", "--check").exit_code == 0
     findings = {each.code: each for each in examine(consumer, consumer_settings(harness, database_url=url))}
     assert ("relay-missing" in findings, "orders?" in findings["topic-unknown"].do) == (False, True)
     harness.write(1, topic="ordres")
-    assert current(harness) == [], "its producer has started"
+    assert "topic-unknown" not in levels(current(harness)), "its producer has started"
 
 
 def test_consumers_of_another_outbox_are_omitted(
@@ -301,7 +304,7 @@ def test_consumers_of_another_outbox_are_omitted(
     with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
         other.write(1, topic="other")
         drain(other.relay())
-        assert (status(other.settings()).consumers, current(other)) == ([], [])
+        assert (status(other.settings()).consumers, levels(current(other))) == ([], {"topic-unread": "warning"})
 
 
 def test_reports_can_be_dropped_and_malformed_ones_are_ignored(harness: RelayHarness) -> None:
@@ -327,3 +330,72 @@ def test_denied_report_is_logged_once_and_events_are_applied(
         worker.close()
         assert [getattr(each, "action", "") for each in caplog.records].count("status_report_denied") == 1
         assert levels(current(harness)) == {"dead-letters": "warning"}
+
+
+@pytest.mark.parametrize(("jobs", "level"), [(9, "ok"), (10, "warning")])
+def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
+    harness: RelayHarness, start_worker: StartWorker, jobs: int, level: str
+) -> None:
+    record_jobs(harness, jobs)
+    drain(harness.relay())
+    consumer = wallet(ConnectionRefusedError(), queues=["mail"])
+    worker = start_worker(consumer)
+    expected = f"ConnectionRefusedError: {jobs} jobs awaiting retry, oldest"
+    eventually(lambda: worker.run_once() is not None and any(expected in each.what for each in current(harness)))
+    (finding,) = (each for each in examine(consumer, consumer_settings(harness)) if each.code == "consumer-failing")
+    assert (finding.level, expected in finding.what, dangerous(finding)) == (level, level == "warning", False)
+
+
+def test_topic_misspelt_by_the_producer_is_a_warning(harness: RelayHarness, start_worker: StartWorker) -> None:
+    harness.write(1, topic="orders")
+    harness.write(1, topic="ordres")
+    drain(harness.relay())
+    start_worker(wallet(topics=["orders"]))
+    (problem,) = current(harness)
+    assert (problem.code, problem.level, "ordres" in problem.what) == ("topic-unread", "warning", True)
+    assert problem.do.startswith("Did you mean orders?")
+    assert run(harness, "status", "--check").exit_code == 0
+
+
+def test_remedy_clears_the_unknown_topic_of_a_stopped_consumer(harness: RelayHarness) -> None:
+    drain(harness.relay())
+    worker = Worker(wallet(topics=["ordres"]), consumer_settings(harness))
+    worker.run_once()
+    worker.close()
+    (problem,) = current(harness)
+    assert "`outbox drop-group wallet`, then `consumer forget wallet`" in problem.do
+    assert run(harness, "drop-group", "wallet", "--yes").exit_code == 0
+    harness.db.execute("UPDATE public.consumer_retention SET seen_at = seen_at - interval '2 hours'")
+    assert run(harness, "forget", "wallet", "--yes", app=consumer_cli).exit_code == 0
+    assert current(harness) == []
+
+
+def test_overview_shows_no_redis_counts_while_redis_is_unavailable(harness: RelayHarness) -> None:
+    harness.write(1)
+    record_jobs(harness, 1)
+    drain(harness.relay())
+    stale = queues(harness.settings())
+    unavailable = take_snapshot(harness.settings(redis_url=f"redis://127.0.0.1:{refusing_port()}"))
+    sources = Sources(lambda _: unavailable, lambda: stale, list, empty_trace, events_by_key)
+    page = log_in(client(sources=sources)).get("/").text
+    assert 'data-label="In streams">?<' in page
+    assert ("Job counts are unknown" in page, ">mail<" in page) == (True, False)
+
+
+def test_dead_letter_log_names_a_job_once(
+    harness: RelayHarness, start_worker: StartWorker, caplog: pytest.LogCaptureFixture
+) -> None:
+    record_jobs(harness, 1)
+    drain(harness.relay())
+    worker = start_worker(wallet(Reject("no"), queues=["mail"]))
+    eventually(lambda: worker.run_once() is not None and "dead-letters" in levels(current(harness)))
+    (logged,) = (vars(each) for each in caplog.records if getattr(each, "action", "") == "dead_letter")
+    assert f"credited {logged['event_id']} from queue/mail: " in logged["message"]
+
+
+def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, start_worker: StartWorker) -> None:
+    start_worker(wallet(queues=["mail"]))
+    record_jobs(harness, 1)
+    assert "1 event awaiting a relay" in run(harness, "status").stdout
+    drain(harness.relay())
+    assert "group wallet: has unacknowledged jobs (oldest" in run(harness, "status").stdout
