@@ -65,8 +65,8 @@ def new_epoch(
 ) -> None:
     """Make this database the active publisher.
 
-    Use this when the relay reports that another database is publishing, after a restore that PostgreSQL cannot detect,
-    such as a disk snapshot. The other database's relays stop publishing. Do not use it after promoting a standby.
+    Use this when the relay is refused or reports that another database is publishing, and this database is the one to
+    keep. The other database's relays stop publishing. A promoted standby needs it only if the timeline is hidden.
 
     Example: outbox new-epoch
     """
