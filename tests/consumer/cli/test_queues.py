@@ -13,6 +13,7 @@ from consumer.cli import app as consumer_app
 from consumer.worker import Worker
 from outbox import Event
 from outbox.cli import app as outbox_app
+from outbox.transport.reports import REPORTS_KEY
 from tests.support.job_commands import JobCommands, drain_queue, mailer
 from tests.support.waiting import eventually
 
@@ -68,6 +69,8 @@ def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, work
     ]
     assert re.fullmatch(r"\d+\.\d s", shown[3])
     assert re.split(r"  +", second)[:3] == ["paper", "-", "0/1/0"]
+    # Without its tables or its report, the consumer's failures are unknown.
+    assert jobs.redis("DEL", jobs.addresses["key_prefix"] + REPORTS_KEY) == 1
     elsewhere = jobs.run(outbox_app, "queues", CONSUMER_SCHEMA="elsewhere").stdout.splitlines()[1]
     assert re.split(r"  +", elsewhere)[8:10] == ["?", "?"]
 
@@ -131,6 +134,6 @@ def test_o_98_dead_letters_and_backlog_are_reported_accurately(
         assert streams["refunds"]["unpublished"] == 5
         (group,) = streams["queue/mail"]["groups"]
         assert (group["dead"], group["pending"], group["orphaned"]) == (2, 4, 4)
-        assert re.search(r"4 pending.*4 .*orphaned", jobs.run(outbox_app, "status").stdout)
+        assert re.search(r"4 running \(4 orphaned\)", jobs.run(outbox_app, "status").stdout)
         ages.append(streams["refunds"]["unpublished_seconds"])
     assert 0 < ages[0] < ages[1]
