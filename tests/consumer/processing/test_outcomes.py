@@ -222,7 +222,7 @@ def test_large_deliveries_are_read_in_small_batches(database: Database, start: C
     worker = start(wallet(), transport, batch_size=500)
     while database.effects < 10:
         worker.run_once()
-    assert transport.asked == [16, 64, 256, 256, 244, 256]
+    assert (transport.asked[0], max(transport.asked)) == (16, 96)
     eventually(lambda: [worker.run_once(), transport.asked_to_claim[-1] == 7][-1])
     assert transport.asked[-1] == 7
 

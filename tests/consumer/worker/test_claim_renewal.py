@@ -139,9 +139,9 @@ def test_close_stops_renewal(holder: ClaimHolder) -> None:
 
 
 def test_long_pending_list_is_scanned_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each stream has its own cursor."""
+    """Each stream has its own cursor, and a finished stream waits for the next scan."""
     transport, requests = MemoryTransport(), []
-    cursors = iter(["5-0", None, None, None])
+    cursors = iter(["5-0", None, None, None, None])
 
     def claim(
         group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
@@ -151,6 +151,6 @@ def test_long_pending_list_is_scanned_in_pages(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(transport, "claim", claim)
     scanner = PendingScanner(transport, GROUP, NAME, 60)
-    has_more = [scanner.claim(["a", "b"], 10)[2] for _ in range(2)]
-    assert has_more == [True, False]
-    assert requests == [("a", None), ("b", None), ("a", "5-0"), ("b", None)]
+    has_more = [scanner.claim(["a", "b"], 10)[2] for _ in range(3)]
+    assert has_more == [True, False, False]
+    assert requests == [("a", None), ("b", None), ("a", "5-0"), ("a", None), ("b", None)]

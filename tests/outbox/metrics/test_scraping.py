@@ -35,6 +35,7 @@ Labels = frozenset[tuple[str, str]]
 #: The allowed labels and values. Any other might create a series per event, job, batch or process.
 BOUNDED = {
     "code": set[str](),
+    "condition": {"backfilling", "stalled", "skipped", "expired"},
     "consumer": {"wallet", "mailer", "ledger"},
     "group": {"wallet", "mailer", "ledger"},
     "kind": {"new", "again"},
