@@ -8,6 +8,7 @@ import psycopg
 
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.context import RelayContext
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
 from outbox.store import Connection, read_only_transaction
@@ -26,9 +27,10 @@ _SCAN_TIMEOUT_SECONDS = 5.0
 class LostEventReporter:
     """Compares a stream with the outbox, once per marker."""
 
-    def __init__(self, context: RelayContext, streams: Streams, failures: StreamFailures) -> None:
+    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, failures: StreamFailures) -> None:
         self._context = context
         self._streams = streams
+        self._epochs = epochs
         self._failures = failures
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
@@ -36,7 +38,8 @@ class LostEventReporter:
     def report(self, connection: Connection, name: str, found: Marker) -> None:
         """Report a stream's events that PostgreSQL lost in a failover or restore.
 
-        The outbox has no index on IDs. If the scan exceeds `_SCAN_TIMEOUT_SECONDS`, only a possible loss is reported.
+        The outbox has no index on IDs. If the scan exceeds `_SCAN_TIMEOUT_SECONDS`, or the stream no longer has the
+        entries to compare, only a possible loss is reported.
         """
         if self._reported.get(name) == found:
             return
@@ -55,6 +58,8 @@ class LostEventReporter:
         except psycopg.errors.QueryCanceled:
             self._scan_timed_out = True
         self._reported[name] = found
+        if not published and self._epochs.was_lost(connection, found):
+            lost = None
         if lost == []:
             return
         number, shown = (None, []) if lost is None else (len(lost), lost[:_MAX_LOGGED])
@@ -65,9 +70,9 @@ class LostEventReporter:
             "stream %s %s events that PostgreSQL lost in a failover or restore (count: %s). Run "
             "`consumer reconcile`, which lists those that a consumer has applied as extra. Newest IDs: %s",
             name,
-            "may contain" if number is None else "contains",
+            "may have received" if number is None else "received",
             amount,
-            ", ".join(shown) or "unknown (the outbox is too large to scan)",
+            ", ".join(shown) or "unknown (they were trimmed, or the outbox is too large to scan)",
             extra={"action": "events_lost", "stream": name, "events": number, "ids": shown},
         )
         self._context.observe(EventsLost(name, number))

@@ -43,6 +43,11 @@ class Refusal:
                 f"failover or move, use the new database. If a copy took over, its events may have been applied. "
                 f"{_REMEDY}"
             )
+        if self.reason == "waiting":
+            return (
+                f"this database was restored, moved or copied, and {other} recently published to the same Redis; this "
+                f"relay takes over once that has been silent for {EXPIRY_SECONDS:g} s. {_COPY_REMEDY}"
+            )
         until = "" if self.permanent else " until that database's relays have stopped"
         return f"{other} publishes this outbox to the same Redis, so this one is refused{until}. {_COPY_REMEDY}"
 

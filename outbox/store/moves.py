@@ -150,7 +150,7 @@ def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None
         """)
         [(events,)] = execute("SELECT count(*) FROM {outbox}").fetchall()
     _log.error(
-        "the outbox was moved from another PostgreSQL cluster: publishing all %d retained events in a new epoch; "
+        "the outbox was moved or restored from a dump: publishing all %d retained events in a new epoch; "
         "consumers skip those they have already applied",
         events,
         extra={"action": "rebased", "events": events},

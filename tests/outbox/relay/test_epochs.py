@@ -252,3 +252,24 @@ def test_new_epoch_skips_streams_without_groups(harness: RelayHarness) -> None:
     harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
     assert eager_relay(harness)() == Counts()
     assert harness.length() == 4
+
+
+@pytest.mark.parametrize(("adopted", "outdated"), [(False, True), (True, True), (True, False)])
+def test_restore_is_reported_although_the_lost_events_were_trimmed(
+    harness: RelayHarness, adopted: bool, outdated: bool
+) -> None:
+    first = harness.relay()
+    for _ in range(2):
+        last = harness.write(2)
+        drain(first)
+    first.close()
+    harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)
+    if outdated:
+        harness.db.execute("DELETE FROM outbox WHERE event_id = ANY (%s::uuid[])", (last,))
+        harness.db.execute("DELETE FROM outbox_stream WHERE seq = 2; DELETE FROM outbox_batch WHERE seq = 2")
+    if adopted:  # as after loading a dump
+        harness.db.execute("UPDATE outbox_batch SET seq = seq")
+    expire_lease(harness)
+    seen: list[Measurement] = []
+    drain(harness.relay(observer=seen.append))
+    assert [m for m in seen if isinstance(m, EventsLost)] == [EventsLost(TOPIC, None)] * outdated
