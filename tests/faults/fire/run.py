@@ -38,8 +38,10 @@ _COMMANDS: dict[str, tuple[int, tuple[str, ...]]] = {
 #: The documented queue keys, without the prefix.
 _DOCUMENTED = re.compile(
     r"queues|\{queue/(mail|idle)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|completed|failed"
-    r"|job:[0-9a-f-]{36})|\{:lease:\d+\}:relay"
+    r"|job:[0-9a-f-]{36})"
 )
+#: Keys whose number does not grow with the jobs: leases, status reports, checkpoints and backfill messages.
+_METADATA = re.compile(r"\{:lease:\d+\}:relay|\{@consumers\}|\{queue/\w+\}:(checkpoints:\w+|backfill(:\w+)?)")
 
 
 class KillRun:
@@ -270,7 +272,8 @@ class KillRun:
         """Check the name and TTL of every key."""
         for client in self._clients:
             keys = [key.decode() for key in client.scan_iter(count=1000)]
-            undocumented = [key for key in keys if not _DOCUMENTED.fullmatch(key.removeprefix(PREFIX))]
+            names = [key.removeprefix(PREFIX) for key in keys]
+            undocumented = [name for name in names if not (_DOCUMENTED.fullmatch(name) or _METADATA.fullmatch(name))]
             pipeline = client.pipeline(transaction=False)
             for key in keys:
                 pipeline.ttl(key)
@@ -306,7 +309,7 @@ class KillRun:
             f"{base}:failed",
         }
         actual = {key.decode() for client in self._clients for key in client.scan_iter(count=1000)}
-        expected |= {key for key in actual if key.startswith(f"{PREFIX}{{:lease:")}
+        expected |= {key for key in actual if _METADATA.fullmatch(key.removeprefix(PREFIX))}
         actual.add(f"{base}:failed")  # absent unless a job failed
         assert actual == expected, (
             f"leftover keys: {_summarize(actual - expected)}; missing keys: {_summarize(expected - actual)}"
