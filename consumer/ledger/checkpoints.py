@@ -36,7 +36,7 @@ _SERVER = """
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class RefusalRecord:
     """The record that this database was refused as a copy.
 
     Attributes:
@@ -61,7 +61,7 @@ class StoredCheckpoints:
     server: str
     seqs: Mapping[uuid.UUID, int]
     positions: Mapping[str, str | None]
-    refusal: Refusal | None
+    refusal: RefusalRecord | None
 
 
 class Checkpoints(ConsumerQueries):
@@ -79,7 +79,7 @@ class Checkpoints(ConsumerQueries):
             FROM {{consumer_positions}} WHERE consumer = %(consumer)s
         """
         [(server, seqs, positions, lasted, quiet)] = self._transact(connection, statement, writers=uuid_array(writers))
-        refusal = None if lasted is None else Refusal(lasted, quiet)
+        refusal = None if lasted is None else RefusalRecord(lasted, quiet)
         return StoredCheckpoints(server, {uuid.UUID(name): seq for name, seq in seqs.items()}, positions, refusal)
 
     def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:

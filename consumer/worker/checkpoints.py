@@ -41,7 +41,7 @@ _CHECKS = 3
 _REMIND_SECONDS = 60.0
 
 
-class Writer:
+class CheckpointWriter:
     """A sequence of checkpoints in one database.
 
     Attributes:
@@ -95,7 +95,7 @@ class Checkpointer:
         self._streams = list(streams)
         self._published = [stream for stream in streams if stream != replay_stream(topic_of(stream), self._group)]
         self._on_gap = on_gap
-        self._writer: Writer | None = None  # None until this worker is admitted
+        self._writer: CheckpointWriter | None = None  # None until this worker is admitted
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it did not admit us
@@ -163,7 +163,7 @@ class Checkpointer:
         if stored.refusal:
             self._processor.query(self._queries.clear_refusal)
 
-        writer = self._writer or Writer(self._processor, self._queries, writers)
+        writer = self._writer or CheckpointWriter(self._processor, self._queries, writers)
         if not writer.advance() or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer, self._server, self._reverted = writer, writer.server, False

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from consumer.ledger.checkpoints import Refusal, StoredCheckpoints
+from consumer.ledger.checkpoints import RefusalRecord, StoredCheckpoints
 from outbox.transport.redis.checkpoints import Checkpoint, StreamCheckpoints
 
 #: In takeover periods: how long a refused database waits after the other was last active, so that it does not take
@@ -24,7 +24,7 @@ class Comparison:
 
     known: list[Checkpoint]
     foreign: list[Checkpoint]
-    refusal: Refusal | None
+    refusal: RefusalRecord | None
     takeover_seconds: float
 
     @classmethod
