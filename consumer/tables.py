@@ -206,7 +206,7 @@ def metadata(schema: str = "public") -> MetaData:
         "consumer_checkpoints",
         meta,
         Column("consumer", Text, nullable=False, doc="the consumer"),
-        Column("writer", Uuid, nullable=False, doc="identifies one run of a worker"),
+        Column("writer", Uuid, nullable=False, doc="identifies a sequence of one worker's checkpoints"),
         Column("seq", BigInteger, nullable=False, doc="advanced before each acknowledgement"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
         PrimaryKeyConstraint("consumer", "writer"),

@@ -37,6 +37,8 @@ _log = logging.getLogger("consumer.worker")
 
 #: Checks per takeover period.
 _CHECKS = 3
+#: A worker then continues in a new row. Under a long-lived snapshot, each update passes all old versions of its row.
+_CHECKPOINTS_PER_WRITER = 1000
 #: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
 _REMIND_SECONDS = 60.0
 
@@ -163,7 +165,9 @@ class Checkpointer:
         if stored.refusal:
             self._processor.query(self._queries.clear_refusal)
 
-        writer = self._writer or CheckpointWriter(self._processor, self._queries, writers)
+        writer = self._writer
+        if writer is None or writer.seq >= _CHECKPOINTS_PER_WRITER:
+            writer = CheckpointWriter(self._processor, self._queries, writers)
         if not writer.advance() or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer, self._server, self._reverted = writer, writer.server, False

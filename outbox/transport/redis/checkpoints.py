@@ -29,7 +29,7 @@ class Checkpoint:
     """A worker's latest checkpoint in one stream. Times are Unix milliseconds by the Redis clock.
 
     Attributes:
-        writer: Identifies one run of one worker on one database.
+        writer: Identifies a sequence of one worker's checkpoints in one database.
         seq: The value that the writer committed to its row in ``consumer_checkpoints``.
         joined_ms: When the writer first saved a checkpoint.
         seen_ms: When the writer was last active, or 0 if it has stopped.

@@ -148,3 +148,14 @@ def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own
     assert bool(scene.writers()) != bool(denied)
     warnings = [each.action for each in caplog.records if each.levelname == "WARNING"]
     assert warnings.count("checkpoints_denied") == len(denied)
+
+
+def test_checkpoints_move_to_a_new_row_regularly(scene, monkeypatch, caplog):
+    """Under a long-lived snapshot, each update of a row has to pass all of its old versions."""
+    monkeypatch.setattr("consumer.worker.checkpoints._CHECKPOINTS_PER_WRITER", 2)
+    worker = scene.worker()
+    for _ in range(4):
+        scene.apply(worker, 1)
+        check(worker)
+    assert scene.production.db.execute("SELECT max(seq) FROM consumer_checkpoints").fetchone()[0] <= 2
+    assert (scene.production.gaps(), actions(caplog)) == ([], set())
