@@ -81,8 +81,8 @@ class SlowHandlerLog:
         self._polling = True
 
     def _poll(self) -> None:
-        while True:
-            time.sleep(min(_MAX_POLL_SECONDS, self._standstill_seconds / 10))
+        pause = threading.Event()  # time.sleep fails under libfaketime, which applications use in their tests
+        while not pause.wait(min(_MAX_POLL_SECONDS, self._standstill_seconds / 10)):
             with self._lock:
                 if (call := self._call) is None:
                     self._polling = False
