@@ -26,6 +26,7 @@ from consumer.processing.runner import Runner
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.checkpoints import Checkpointer
 from consumer.worker.takeover import Comparison
 from outbox.relay import Relay, loop, sealer, succession
 from outbox.relay.catch_up import CatchUp
@@ -78,11 +79,13 @@ def _misread_versions(change: Callable[[int], int | None]) -> None:
 
 def skips_barrier() -> None:
     """Acknowledge asynchronous commits without flushing or checking them."""
+    _disable_checkpoints()
     _patch(Runner, "_confirm", lambda *_, **__: None)
 
 
 def skips_row_check() -> None:
     """Flush at the barrier, but ignore commits that PostgreSQL has lost."""
+    _disable_checkpoints()
     confirm, barrier = Runner._confirm, Transactions.barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
     _patch(Runner, "_confirm", lambda self, items, **_: confirm(self, items))
@@ -124,6 +127,12 @@ def forgets_versions() -> None:
 def applies_versions_again() -> None:
     """Also apply an event whose version equals the stored version."""
     _misread_versions(lambda version: version - 1)
+
+
+def _disable_checkpoints() -> None:
+    """Checkpoints flush commits and recover lost ones too, which would conceal a defect in the barrier."""
+    _patch(Checkpointer, "run_due", lambda self, **_: None)
+    _patch(Checkpointer, "save", lambda self, streams: None)
 
 
 def skips_checkpoint_check() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -176,7 +177,8 @@ def test_o_35_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarne
     assert site.state()[1] < number, "every kill must interrupt work"
     site.consumer(**settings)
     site.settled(number)
-    assert {key for key in site.redis.scan_iter() if site.redis.type(key) != b"stream"} == set(), "no lock is left"
+    others = [key for key in site.redis.scan_iter() if site.redis.type(key) != b"stream"]
+    assert not [key for key in others if not re.search(rb":checkpoints:|:backfill|@consumers", key)], "no lock is left"
 
 
 # --- clocks ---

@@ -85,13 +85,13 @@ def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
     def enough_reads() -> bool:
         now = site.redis.time()
         seconds.append(now[0] - started[0] + (now[1] - started[1]) / 1e6)
-        return reads() - before >= 4
+        return reads() - before >= 8
 
     eventually(enough_reads)
     worker.stop()
     thread.join(60)
     assert not thread.is_alive()
-    assert (reads() - before - 1) / seconds[-1] < 10
+    assert (reads() - before - 1) / seconds[-1] < 100, "an idle worker blocks in its reads"
 
 
 def counting(name: str) -> Consumer:

@@ -59,7 +59,7 @@ def test_exit_code_and_output_follow_the_worst_finding(
         note, totals = done.stdout.splitlines()
         assert "`outbox status`" in note
         assert totals == f"0 errors, 0 warnings, {len(findings)} ok (--all shows them)"
-        assert len(run(settings, "--all").stdout.splitlines()) == len(findings) + 1
+        assert len(run(settings, "--all").stdout.splitlines()) == len(findings) + 2
         redis_client(server).config_set("maxmemory", 0)
         assert run(settings).returncode == 0
         done = run(settings, "--strict", "--json")

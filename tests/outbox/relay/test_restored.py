@@ -267,8 +267,7 @@ def test_ledger_reverted_with_the_outbox_receives_events_again(failover: Failove
     drained(relay)
     assert new.length() == 12 + 8, "earlier acknowledged events are not republished"
     ids += new.write(2)
-    drained(relay)
-    assert new.consume() == once(ids)
+    eventually(lambda: drain(relay) and new.consume() == once(ids))  # new events wait for the backfill
 
 
 @pytest.mark.long

@@ -108,10 +108,10 @@ def singles(name: str, result: ProcessResult, known: set[str], quick: bool) -> l
         quick: Only kill the process, or PostgreSQL around the last barrier.
     """
     if SCENARIOS[name].kills_postgres:
-        # From the first read to the exchange after the last acknowledgement.
+        # From the first read, or the last commit, barrier and checkpoint, to the exchange after the acknowledgement.
         first = next(number for number, at in enumerate(result.exchanges, 1) if "XREADGROUP" in at)
         last = max(number for number, at in enumerate(result.exchanges, 1) if "XACK" in at) + 1
-        return [Point(name, number, Fault.CRASH) for number in range(last - 3 if quick else first, last + 1)]
+        return [Point(name, number, Fault.CRASH) for number in range(last - 6 if quick else first, last + 1)]
     output = ["", "", *(_VALUES.sub("", each) for each in result.exchanges)]
     places = {number: " / ".join(output[number - 1 : number + 2]) for number in range(1, len(result.exchanges) + 1)}
     new = [number for number, place in places.items() if place not in known]
