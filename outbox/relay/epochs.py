@@ -12,7 +12,7 @@ from outbox.envelope import Run
 from outbox.errors import AlreadySealed, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams, check_marker_owners
-from outbox.store import Batch, Connection, StreamPart, moves
+from outbox.store import Batch, Connection, Store, StreamPart, moves
 from outbox.transport import Marker, Part
 
 _log = logging.getLogger("outbox.relay")
@@ -56,7 +56,8 @@ class EpochTracker:
     def _adopt(self, connection: Connection) -> None:
         self._context.heartbeat.enter_operation("the adoption of a restored outbox", _ADOPTION_SECONDS)
         try:
-            heads = self._context.store.batches.heads(connection)
+            # The relay's own store may still be pinned to the previous server, and would reject the statement.
+            heads = Store(self._context.store.schema).batches.heads(connection)
             self._newest_before_adoption = max((head.seq for head in heads), default=None)
             moves.adopt(connection, self._context.store.schema, self._context.store.epochs.timeline(connection))
         finally:
