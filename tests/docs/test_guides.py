@@ -182,7 +182,7 @@ def test_any_language_can_record(database_url: str) -> None:
         assert found == [(500, "payment.received", {"amount_halala": 500})]
         row = connection.execute("SELECT proargnames FROM pg_proc WHERE proname = 'outbox_record'").fetchone()
     assert row
-    described = re.findall(r"`(p_\w+)`", page("existing-outbox").partition("| Argument |")[2])
+    described = re.findall(r"`(p_\w+)`", page("events").partition("## Record from SQL")[2])
     assert sorted(described) == sorted(row[0])
 
 
