@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import psycopg
+import pytest
 
 from benchmarks.peers import wallet
 
 
+@pytest.mark.long
 def test_losses_and_duplicates_do_not_cancel_out(empty_database_url: str) -> None:
     with psycopg.connect(empty_database_url, autocommit=True) as db:
         wallet.reset_wallets(db)

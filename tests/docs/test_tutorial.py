@@ -36,6 +36,7 @@ def distributions(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.long
 def test_wheel_contains_only_runtime_files(distributions: Path) -> None:
     (wheel,) = distributions.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
@@ -48,6 +49,7 @@ def test_wheel_contains_only_runtime_files(distributions: Path) -> None:
     assert {name for name in names if ".dist-info/" not in name} == tracked | {"pytest_outbox.py"}
 
 
+@pytest.mark.long
 def test_sdist_contains_all_tracked_files(distributions: Path) -> None:
     (archive,) = distributions.glob("*.tar.gz")
     with tarfile.open(archive) as opened:

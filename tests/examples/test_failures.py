@@ -71,6 +71,7 @@ def _cells(row: str) -> list[str]:
     return [row[0:18], row[18:39], row[39:60], row[60:76], row[76:92], row[92:]]
 
 
+@pytest.mark.long
 def test_unexpected_outcome_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     (scenario,) = polling.SCENARIOS
     broken = replace(scenario, outbox=scenario.naive)

@@ -110,6 +110,7 @@ def service(server: tuple[str, str]) -> Iterator[Service]:
     service.client.close()
 
 
+@pytest.mark.long
 def test_repeated_request_replays_the_response(service: Service) -> None:
     responses = [service.top_up("click-1") for _ in range(3)]
     assert [(response.status_code, response.json()) for response in responses] == [

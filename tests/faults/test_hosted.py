@@ -87,6 +87,7 @@ def running(process: Relay | Worker) -> Iterator[Callable[[], Any]]:
         thread.join()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["xreadgroup", "xack", "xpending"])
 def test_refused_command_backs_off_and_fails_readiness(
     site: BackfillHarness, caplog: pytest.LogCaptureFixture, command: str

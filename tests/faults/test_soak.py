@@ -69,6 +69,7 @@ def test_commits_lost_before_a_barrier_run_again() -> None:
         assert run_each_fault_once(soak)[LOST_COMMITS] > 0
 
 
+@pytest.mark.long
 def test_one_hour_covers_every_configuration_in_repeatable_slices() -> None:
     hour = list(slices(options(["3600"]), seed=1))
     assert len(hour) == 12

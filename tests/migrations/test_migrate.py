@@ -124,6 +124,7 @@ def test_o_73_eight_commands_migrate_concurrently(empty_database_url: str) -> No
     assert tables(empty_database_url) == {"public": OUTBOX}
 
 
+@pytest.mark.long
 def test_o_89_tables_are_created_only_in_the_named_schema(empty_database_url: str) -> None:
     for name in NAMES:
         for branch in BRANCHES:
@@ -283,6 +284,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
     assert producer.recorded > 10
 
 
+@pytest.mark.long
 def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_database_url: str) -> None:
     """Upgrade 200,000 rows (the case specifies a million) from the first revision while producers write."""
     config = schema._config("outbox", "public")
@@ -341,6 +343,7 @@ def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(e
             assert migration.result(60) == schema.head("outbox")
 
 
+@pytest.mark.long
 def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_database_url: str) -> None:
     def migrating(connection: psycopg.Connection[Any]) -> list[Any]:
         return connection.execute(

@@ -113,6 +113,7 @@ def test_servers_from_wheels_are_started_where_no_address_is_given(run: Run) -> 
     assert re.search(r"^servers: PostgreSQL 18\S* embedded, Valkey 9\S* embedded$", output, re.MULTILINE), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["not installed", pytest.param("refused", marks=pytest.mark.long)])
 def test_unavailable_server_skips_locally_and_fails_in_ci(run: Run, where: str) -> None:
     files = {"test_it.py": "def test_it(outbox_database_url): pass\n\ndef test_other(outbox_redis_url): pass\n"}
@@ -133,6 +134,7 @@ def test_unavailable_server_skips_locally_and_fails_in_ci(run: Run, where: str) 
     assert "secret" not in output + in_ci
 
 
+@pytest.mark.long
 def test_missing_createdb_privilege_is_reported(run: Run, postgres_url: str) -> None:
     role, files = f"plain_{secrets.token_hex(4)}", {"test_it.py": "def test_it(outbox_database_url): pass\n"}
     with psycopg.connect(postgres_url, autocommit=True) as connection:

@@ -24,6 +24,7 @@ from tests.support.dead_letter_commands import NAME, DeadLetterCommands, ids
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_requeue_preserves_the_event_and_resets_its_attempts(cli: DeadLetterCommands) -> None:
     event = uuid.uuid4()
     fields = [b"data", bytes(range(256)), b"", b""]
@@ -57,6 +58,7 @@ def test_requeue_preserves_the_event_and_resets_its_attempts(cli: DeadLetterComm
     assert cli.numbers() == [other]
 
 
+@pytest.mark.long
 def test_requeue_keeps_the_order_and_is_idempotent(cli: DeadLetterCommands) -> None:
     events = ids(450)
     for event in events:

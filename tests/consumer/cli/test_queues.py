@@ -96,6 +96,7 @@ def test_o_39_a_crashed_workers_job_is_orphaned_until_reclaimed(jobs: JobCommand
     assert jobs.queues()["mail"]["orphaned"] == 0
 
 
+@pytest.mark.long
 def test_o_98_dead_letters_and_backlog_are_reported_accurately(
     jobs: JobCommands, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:

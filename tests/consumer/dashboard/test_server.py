@@ -8,12 +8,15 @@ import subprocess
 import sys
 import urllib.request
 
+import pytest
+
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.probing import free_port
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_command_prints_a_login_url_and_exits_on_sigterm(database_url: str, redis_url: str, prefix: str) -> None:
     port = free_port()
     environment = {

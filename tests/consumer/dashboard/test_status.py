@@ -7,6 +7,8 @@ import uuid
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
@@ -36,6 +38,7 @@ def test_commands_in_remedies_are_marked_up_and_escaped() -> None:
     assert "<code>&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;\\u202e\\x1b[31m</code> &lt;b&gt;" in page.text
 
 
+@pytest.mark.long
 def test_pages_report_unavailable_servers_without_blocking() -> None:
     release = threading.Event()
 

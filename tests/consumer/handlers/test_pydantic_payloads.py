@@ -350,6 +350,7 @@ def random_class(pick: random.Random, depth: int) -> tuple[Any, dict[str, Any]]:
     return type("Model", (BaseModel,), namespace | {"model_config": config}), data
 
 
+@pytest.mark.long
 def test_random_types_round_trip() -> None:
     for seed in range(200):
         kind, data = random_class(random.Random(seed), depth=2)

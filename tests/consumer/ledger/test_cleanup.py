@@ -182,6 +182,7 @@ def test_a_concurrent_insert_prevents_dropping_an_old_partition(harness: RelayHa
     assert harness.one("SELECT tableoid::regclass::text FROM public.processed_messages") == busy
 
 
+@pytest.mark.long
 def test_cleanup_continues_promptly_while_expired_rows_remain(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,6 +43,7 @@ def test_rows_are_retained_while_the_outbox_serves_a_lagging_group(harness: Rela
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_rows_are_purged_after_a_lagging_group_catches_up(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open("slow", [TOPIC])
@@ -206,6 +207,7 @@ def test_stream_copies_of_purged_events_are_deduplicated(harness: RelayHarness) 
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_only_the_forget_command_deregisters_a_consumer(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     gone = Consumer("gone", topics=[TOPIC])
     gone.ignore("credited")

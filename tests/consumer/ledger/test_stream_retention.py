@@ -54,6 +54,7 @@ def test_a_stream_without_batches_is_trimmed(harness: RelayHarness) -> None:
     assert harness.length() == 0
 
 
+@pytest.mark.long
 def test_rows_are_retained_while_a_stream_is_not_trimmed(harness: RelayHarness) -> None:
     """A group that acknowledged everything is missing, so entries remain while the outbox drops their events."""
     transport = harness.transport()
@@ -81,6 +82,7 @@ def test_rows_are_retained_while_a_stream_is_not_trimmed(harness: RelayHarness) 
     assert (transport.info(TOPIC).oldest or 0) > (before or 0) + 30 * DAY, "the bound advances again"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 1])
 def test_rows_are_retained_while_one_lane_is_not_trimmed(harness: RelayHarness, kept: int) -> None:
     """A cluster node has lost an inactive group. The topic's other lane is trimmed as usual."""
@@ -143,6 +145,7 @@ def test_rows_are_retained_while_a_stream_cannot_be_inspected(harness: RelayHarn
     assert (oldest() or 0) > before + 30 * DAY
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("busy", [True, False])
 @pytest.mark.parametrize("name", [b"no\ngroup", b"late"])
 def test_rows_are_retained_while_another_group_holds_stream_entries(

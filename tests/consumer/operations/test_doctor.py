@@ -56,6 +56,7 @@ def consume(harness: RelayHarness, **options: Any) -> None:
     worker.close()
 
 
+@pytest.mark.long
 def test_a_healthy_installation_has_no_warnings(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> None:
@@ -206,6 +207,7 @@ def test_many_old_or_overdue_waiting_events_cause_a_warning(harness: RelayHarnes
     assert "overdue by 6 min" in wait(1, due=6).what
 
 
+@pytest.mark.long
 def test_groups_lanes_and_retention_are_checked_against_the_stream(harness: RelayHarness) -> None:
     assert check(harness, "group-missing").level == "warning"
     assert check(harness, "relay-missing").level == "warning"
@@ -246,6 +248,7 @@ def test_lane_count_is_checked_when_the_first_lane_is_empty(harness: RelayHarnes
     assert len(named(examine(ledger, settings(harness, lanes={TOPIC: 3})), "group-missing")) == 3
 
 
+@pytest.mark.long
 def test_missing_redis_permissions_are_reported(harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     with RelayHarness(harness.database_url, server.url) as restricted:

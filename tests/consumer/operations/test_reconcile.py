@@ -190,6 +190,7 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
     assert (found["missing"], found["late"]) == ([], sorted(ids))
 
 
+@pytest.mark.long
 def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness) -> None:
     """Events processed between the runs are no longer missing."""
     ids = harness.write(500)

@@ -117,6 +117,7 @@ def resp3(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
         yield created
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("which", ["shop", "resp3"])
 def test_o_65_o_70_requeued_events_get_all_attempts_and_take_effect_once(
     which: str, request: pytest.FixtureRequest
@@ -277,6 +278,7 @@ def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
     assert {found[event_id].key for event_id in ids[:10]} == {"ключ 😀"}
 
 
+@pytest.mark.long
 def test_o_66_o_67_externally_written_entries_are_preserved_at_each_stage(shop: Shop) -> None:
     """Entries that JSON or PostgreSQL cannot represent stay undecodable; the others are applied unchanged."""
     bad = [b"NaN", b'{"a": [Infinity]}', b"-1e400", b"\xff\xfe", b""]
@@ -367,6 +369,7 @@ def test_an_undecodable_entry_is_applied_once_it_can_be_decoded(shop: Shop) -> N
     assert shop.effects()[fields[b"id"].decode()] == 1
 
 
+@pytest.mark.long
 def test_past_gap_skips_a_discarded_version(shop: Shop) -> None:
     """Version 2 fails permanently. Later versions are parked, dead-lettered, and then applied without it."""
     ids = [shop.write(1, version=version)[0] for version in (1, 2, 3, 4)]

@@ -155,6 +155,7 @@ def before(monkeypatch: pytest.MonkeyPatch) -> Before:
     return patch
 
 
+@pytest.mark.long
 @direct_and_pooled
 def test_acknowledged_events_survive_a_crash(system: System) -> None:
     worker = system.worker()

@@ -157,6 +157,7 @@ def test_deferred_constraint_is_checked_at_commit(database: Database, engine: sq
     assert (database.effects, database.dead) == (2, ["attempts"])
 
 
+@pytest.mark.long
 def test_dead_letter_limit_pauses_the_consumer(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

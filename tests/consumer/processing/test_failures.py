@@ -138,6 +138,7 @@ def test_event_that_crashes_postgresql_does_not_block_others(
     assert errors(caplog) == ["handler_failed"]
 
 
+@pytest.mark.long
 def test_outage_does_not_count_against_events(
     own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
 ) -> None:

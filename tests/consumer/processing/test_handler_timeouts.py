@@ -347,6 +347,7 @@ def test_uninterruptible_handler_records_a_timeout_and_exits(database_url: str, 
     assert _hangs(database_url).returncode == 0  # redelivery does not run the retry early
 
 
+@pytest.mark.long
 def test_uninterruptible_batch_handler_records_no_failure(database_url: str, engine: sqlalchemy.Engine) -> None:
     assert _hangs(database_url, "batch").returncode == OVERDUE
     assert Failures(engine).waiting == []

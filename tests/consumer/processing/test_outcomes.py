@@ -381,6 +381,7 @@ def test_one_key_keeps_the_order_of_the_stream(database: Database, engine: sqlal
         assert [n for k, n in ran if k == key] == [n for n in range(1, 31) if "BAC"[n % 3] == key]
 
 
+@pytest.mark.long
 def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database, database_url: str) -> None:
     """Both receive all events, one in reverse order, as after claiming deliveries that are still in flight."""
     rounds, size = 15, 40

@@ -105,6 +105,7 @@ def test_unusual_chained_errors_do_not_stop_the_worker(database: Database, engin
     worker.close()
 
 
+@pytest.mark.long
 def test_failure_does_not_keep_its_batch_in_memory(database: Database, engine: sqlalchemy.Engine) -> None:
     """Tracebacks of chained errors must not keep the batch alive until the next garbage collection."""
     consumer, transport = wallet(), MemoryTransport()
@@ -362,6 +363,7 @@ def test_retries_work_with_any_datestyle(style: str, database: Database, databas
     engine.dispose()
 
 
+@pytest.mark.long
 def test_large_events_are_leased_in_small_batches(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(fails(FailingHandler(ValueError())), engine)
     large = [entry("bad", {"amount": base64.b64encode(os.urandom(6 << 20)).decode()}) for _ in range(5)]

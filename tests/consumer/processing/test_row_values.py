@@ -122,6 +122,7 @@ def outputs(error: Exception) -> str:
     return "\n".join(shown)
 
 
+@pytest.mark.long
 def test_values_are_removed_and_the_explanation_is_kept(errors: list[tuple[Exception, str]]) -> None:
     for error, kept in errors:
         for name, wrap in WRAPPERS.items():

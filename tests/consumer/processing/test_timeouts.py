@@ -120,6 +120,7 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
     return ended
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 1000)
@@ -222,6 +223,7 @@ def test_logging_locks_are_released_after_reconfiguration() -> None:
         log.removeHandler(handler)
 
 
+@pytest.mark.long
 def test_late_interrupt_does_not_reach_the_caller(watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog decides to interrupt, but does so only after the call has finished."""
     raise_in, late = timeouts._raise_in, 0
@@ -266,6 +268,7 @@ def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, discarded: list
     assert len(discarded) <= 5  # close to none; half without the finalizer check
 
 
+@pytest.mark.long
 def test_discarded_interrupt_is_raised_again(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
     """Python discards exceptions in garbage collector callbacks."""
 

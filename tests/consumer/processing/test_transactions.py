@@ -271,6 +271,7 @@ def test_failures_do_not_log_payloads(
     assert all("S3cr3t" not in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.long
 def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
     """100,000 rows instead of two million; prepared statements with generic plans too, as after many executions."""
     with psycopg.connect(database_url, autocommit=True) as connection:

@@ -134,6 +134,7 @@ def test_o_62_poison_message_under_an_external_supervisor(site: ConsumerHarness)
     assert set(good) <= set(applied)
 
 
+@pytest.mark.long
 def test_poison_message_in_a_batch_is_identified(site: ConsumerHarness) -> None:
     good = send(site, *["counted"] * 30, data="null")
     (bad,) = send(site, "counted", data='"deadly"')
@@ -194,6 +195,7 @@ def test_signals_are_never_lost(site: ConsumerHarness) -> None:
             parent.kill()
 
 
+@pytest.mark.long
 def test_hung_handler_determines_the_exit_code(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "2", CONSUMER_DRAIN_SECONDS="0.3")
     wait_for_processes(site, 2)
@@ -204,6 +206,7 @@ def test_hung_handler_determines_the_exit_code(site: ConsumerHarness) -> None:
     assert site.redis.xpending_range(KEY, "ledger", "-", "+", 9)[0]["times_delivered"] == 0
 
 
+@pytest.mark.long
 def test_second_signal_kills_the_children(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "2")
     pids = wait_for_processes(site, 2)
@@ -216,6 +219,7 @@ def test_second_signal_kills_the_children(site: ConsumerHarness) -> None:
     assert all(map(has_exited, pids))
 
 
+@pytest.mark.long
 def test_children_exit_when_the_supervisor_is_killed(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "3")
     pids = wait_for_processes(site, 3)
@@ -250,6 +254,7 @@ def test_strict_mode_starts_no_workers_if_preflight_fails(site: ConsumerHarness)
     assert site.pending() <= 0
 
 
+@pytest.mark.long
 def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text(
         HANDLERS + "\nwallet.handler = lambda kind: os._exit(9)\n"  # as soon as anything is delivered

@@ -126,6 +126,7 @@ def script(database_url: str, redis_url: str) -> list[Any]:
     return [json.loads(line) for line in ran.stdout.splitlines()]
 
 
+@pytest.mark.long
 def test_o_82_recorded_and_consumed_before_and_after_forks(database_url: str, own_valkey: Any) -> None:
     reported = script(database_url, own_valkey().url)
     assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
@@ -230,6 +231,7 @@ def test_o_82_inherited_relay_is_refused_and_the_parent_continues(
     fresh.close()
 
 
+@pytest.mark.long
 def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
     wait_for_processes(site, 3)

@@ -98,6 +98,7 @@ def test_open_keeps_the_earliest_start_and_the_gravest_cause(site: BackfillHarne
     assert len({gap.request for gap in seen}) == 4
 
 
+@pytest.mark.long
 def test_restored_events_are_applied_before_newer_ones(site: BackfillHarness, caplog: pytest.LogCaptureFixture) -> None:
     ids, position = restored(site)
     site.open_gap(position, "restored")
@@ -111,6 +112,7 @@ def test_restored_events_are_applied_before_newer_ones(site: BackfillHarness, ca
     assert warnings(caplog) == ["gap_backfilling"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["flush", "replay stream", "trim", "reply", "restart", "reopen"])
 def test_backfill_survives_a_fault_after_a_page_is_published(site: BackfillHarness, fault: str) -> None:
     ids, position = restored(site)
@@ -139,6 +141,7 @@ def test_backfill_survives_a_fault_after_a_page_is_published(site: BackfillHarne
     assert sorted(site.applied()) == sorted(ids)
 
 
+@pytest.mark.long
 def test_lanes_are_backfilled_by_several_workers_and_relays(site: BackfillHarness) -> None:
     backfill_lanes(site)
 
@@ -191,6 +194,7 @@ def test_earlier_acl_keeps_delivering_with_one_warning(
         assert site.conditions() == ["backfilling"]
 
 
+@pytest.mark.long
 def test_nothing_is_backfilled_while_redis_is_low_on_memory(
     site: BackfillHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +231,7 @@ def test_unverified_gap_is_quiet_if_nothing_is_missing(site: BackfillHarness, ca
     assert not warnings(caplog)
 
 
+@pytest.mark.long
 def test_unverified_gap_is_refilled_if_events_are_missing(
     site: BackfillHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,6 +261,7 @@ def test_without_a_reply_new_events_resume_and_the_gap_is_reported(
     assert levels(site, handlers()) == ["error"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cause", ["restored", "unverified"])
 def test_expired_events_are_reported_until_dismissed(site: BackfillHarness, cause: Any) -> None:
     ids, position = restored(site)
@@ -279,6 +285,7 @@ def test_pending_gap_is_dismissed_only_on_request(site: BackfillHarness) -> None
     assert command("gaps", "dismiss", "ledger", "--yes", "--pending")["dismissed"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_lost", [False, True])
 def test_finished_jobs_wait_for_an_operator(
     site: BackfillHarness, redis_lost: bool, monkeypatch: pytest.MonkeyPatch
@@ -323,6 +330,7 @@ def test_start_earliest_backfills_a_new_consumer_in_order(
     assert not warnings(caplog)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("remedy", ["replay", "earliest", "dismiss"])
 def test_skipped_events_are_reported_until_resolved(
     site: BackfillHarness, remedy: str, caplog: pytest.LogCaptureFixture

@@ -119,6 +119,7 @@ def test_o_15_o_16_new_workers_do_not_reclaim_running_deliveries(site: ConsumerH
     assert Counter(start_counts(site).values()) == {1: number, 2: 1}
 
 
+@pytest.mark.long
 def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness) -> None:
     """The claims must expire first, because a running process may have been given the same name by mistake."""
     settings = {"CONSUMER_PROCESS_NAME": "fixed", "CONSUMER_CLAIM_SECONDS": "3600"}

@@ -48,6 +48,7 @@ def cut_ten_of_twenty(number: int) -> Any:
     return "before" if number % 4 == 2 else "after"
 
 
+@pytest.mark.long
 def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
     """Each transaction has one event, so that every cut affects one. No acknowledgement precedes its ledger row."""
     site.add(20)
@@ -192,6 +193,7 @@ def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: Consume
 # --- processes that freeze or die ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "hung"),
     [("stream", False), ("stream", True), pytest.param("queue", False, marks=pytest.mark.long)],
@@ -251,6 +253,7 @@ ProcessedMessages.claim_one = frozen
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
 @pytest.mark.parametrize("where", ["before it inserts", "in a transaction that is ended"])
 def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHarness, where: str) -> None:
@@ -310,6 +313,7 @@ def test_poison_message_does_not_block_other_events(site: ConsumerHarness) -> No
     site.settled(30)
 
 
+@pytest.mark.long
 def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarness) -> None:
     """c1 is killed with ten deliveries. Names are removed repeatedly while another worker and a new c1 run."""
     site.add(10)
@@ -337,6 +341,7 @@ def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarnes
 # --- Redis data loss ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
 def test_o_23_consumer_recovers_from_deleted_streams_and_groups(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path

@@ -96,6 +96,7 @@ def test_crash_recovery_reads_only_the_dead_workers_entries(client: redis.Redis,
         assert [delivery.fields[b"data"] for delivery in router.left("group", "dead", "t", 10)] == [b"1", b"2"]
 
 
+@pytest.mark.long
 def test_retries_are_leased_by_uncompressed_size(database_url: str) -> None:
     retries = Ledger("group").retries
     with psycopg.connect(database_url, autocommit=True) as connection:

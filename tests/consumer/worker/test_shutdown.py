@@ -34,6 +34,7 @@ from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import Database, entry, wallet
 
 
+@pytest.mark.long
 @both
 def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
     """Other workers receive the deliveries before the claims expire. Only fast jobs are fetched together."""
@@ -135,6 +136,7 @@ def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: Consum
     assert (site.pending(), site.unread()) == (0, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "where"),
     [("stream", "in Python"), ("stream", "in PostgreSQL"), pytest.param("queue", "in Python", marks=pytest.mark.long)],
@@ -297,6 +299,7 @@ def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
     site.settled(tries)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
 def test_o_88_second_signal_exits_immediately(site: ConsumerHarness) -> None:
     """Nothing unfinished is acknowledged."""

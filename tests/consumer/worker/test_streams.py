@@ -426,6 +426,7 @@ def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: i
     assert site.effects == 0
 
 
+@pytest.mark.long
 def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
     def messages(action: str) -> list[str]:
         return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]

@@ -21,6 +21,7 @@ from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check,
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_restored_database_is_refilled_once_the_previous_workers_are_inactive(scene, caplog):
     backup = back_up_then_apply(scene, scene.worker())
     scene.production.restore(backup)
@@ -47,6 +48,7 @@ def test_running_worker_takes_over_immediately_when_its_database_reverts(scene, 
     scene.apply(sibling, 1)
 
 
+@pytest.mark.long
 def test_restore_is_refilled_although_redis_lost_the_checkpoints(scene):
     first = scene.worker()
     backup = back_up_then_apply(scene, first)
@@ -75,6 +77,7 @@ def test_restore_is_refilled_although_redis_was_restored_to_the_same_time(scenes
     scene.apply(scene.worker(), 1)
 
 
+@pytest.mark.long
 def test_takeover_is_repeated_after_a_crash_before_the_gap_is_stored(scene, monkeypatch):
     first = scene.worker()
     backup = back_up_then_apply(scene, first)
@@ -118,6 +121,7 @@ def test_identical_copy_yields_and_production_gets_the_events_that_it_took(scene
     assert len(copy.effects()) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lasted", "is_permanent"), [(1, False), (120, True)])
 def test_only_a_long_conflict_needs_an_operator(scene, lasted, is_permanent):
     production = scene.worker()
@@ -169,6 +173,7 @@ def test_doctor_reports_a_copy_and_a_restore(scene):
     assert level(copy) == ("checkpoints", "error")
 
 
+@pytest.mark.long
 def test_failover_during_a_backfill_does_not_skip_its_page(scene):
     """The gap is polled, and closed on the strength of Redis, before the next check notices the failover."""
     first = scene.worker()

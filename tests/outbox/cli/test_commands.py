@@ -79,6 +79,7 @@ def test_errors_name_a_remedy(
         assert message.err.count("\n") == 1
 
 
+@pytest.mark.long
 def test_tab_completes_commands() -> None:
     """Use the shell's completion protocol in a subprocess."""
     asks = {"_OUTBOX_COMPLETE": "complete_bash", "COMP_WORDS": "outbox st", "COMP_CWORD": "1"}

@@ -107,6 +107,7 @@ def test_o_94_sql_in_environment_variables_is_rejected(run: Run, monkeypatch: py
                 assert (code, output.count("\n")) == (1, 1), (variable, line, output)
 
 
+@pytest.mark.long
 def test_commands_quote_schema_names(run: Run, database_url: str) -> None:
     for branch in ("outbox", "consumer"):
         schema.upgrade(database_url, branch, schema=ODD)  # type: ignore[arg-type]  # both are branches

@@ -401,6 +401,7 @@ def test_root_with_a_private_home_changes_no_mode(copied_wheels: Path) -> None:
     assert modes(copied_wheels) == before
 
 
+@pytest.mark.long
 def test_a_wheel_without_exec_bits_runs_from_a_copy(copied_wheels: Path) -> None:
     program = next(copied_wheels.glob(embedded.binaries.VALKEY_WHEEL.pattern))
     program.chmod(0o644)

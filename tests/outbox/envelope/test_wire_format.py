@@ -95,6 +95,7 @@ def test_absent_fields_are_omitted() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None)
 @given(st.lists(_events, max_size=6), st.integers(1, 3))
 def test_bulk_encoding_matches_single_encoding(events: list[Event], repeated: int) -> None:
@@ -220,6 +221,7 @@ def read_ahead(entries: list[dict[bytes, bytes]], topic: str = "payments") -> li
     return [decode_or_error({}, delivery) for delivery in deliveries]
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.lists(_events, max_size=6), st.integers(1, 3))
 def test_bulk_decoding_matches_single_decoding(events: list[Event], repeated: int) -> None:

@@ -105,6 +105,7 @@ def run_worker(consumer: Consumer, harness: RelayHarness, observer: Metrics | No
         worker.close()
 
 
+@pytest.mark.long
 def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None:
     """The set of series is the same after the second restart and after the last."""
     wallet, mailer = Consumer("wallet", topics=["payments"]), Consumer("mailer", queues=["mail"])

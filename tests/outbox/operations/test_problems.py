@@ -96,6 +96,7 @@ def age_batches(harness: RelayHarness) -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("jobs", "own_database"),
     [

@@ -23,6 +23,7 @@ from tests.support.replays import run_replay
 from tests.support.stops import RecordedWaits
 
 
+@pytest.mark.long
 def test_consumers_deduplicate_replayed_events(harness: RelayHarness) -> None:
     ids = harness.write(1000) + harness.write(200)
     drain(harness.relay())

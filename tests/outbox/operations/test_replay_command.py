@@ -28,6 +28,7 @@ def test_unusable_stream_fails_with_a_resume_command(harness: RelayHarness) -> N
     assert "WRONGTYPE" in done.stderr
 
 
+@pytest.mark.long
 def test_command_previews_and_requires_confirmation(harness: RelayHarness) -> None:
     ids = harness.write(5)
     harness.write(2, topic="other")

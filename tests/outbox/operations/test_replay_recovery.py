@@ -72,6 +72,7 @@ def actions(caplog: pytest.LogCaptureFixture, action: str) -> list[str]:
     return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [pytest.param(None, marks=pytest.mark.long), "ledger"])
 def test_pauses_at_the_stream_length_limit_and_resumes(
     harness: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture

@@ -199,6 +199,7 @@ def test_status_timeout_applies_per_request(harness: RelayHarness, monkeypatch: 
     assert [stream.unpublished for stream in status(harness.settings()).streams] == [0] * 5
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has it")
 def test_full_disk_prints_a_one_line_error(harness: RelayHarness) -> None:
     with Path("/dev/full").open("w") as there:

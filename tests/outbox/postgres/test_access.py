@@ -80,6 +80,7 @@ def site(empty_database_url: str) -> Iterator[Site]:
             connection.execute(drop.encode())
 
 
+@pytest.mark.long
 def test_anonymous_role_is_reported_and_revoked(site: Site, redis_url: str, prefix: str) -> None:
     def warnings() -> list[str]:
         given: Any = {"database_url": site.url, "redis_url": redis_url, "key_prefix": prefix}

@@ -315,6 +315,7 @@ def test_concurrently_detached_partition_is_not_dropped(harness: RelayHarness) -
     assert harness.one("SELECT to_regclass('public.outbox_0_1000') IS NOT NULL")
 
 
+@pytest.mark.long
 def test_partition_in_another_tablespace_is_managed(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:

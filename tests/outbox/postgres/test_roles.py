@@ -150,6 +150,7 @@ def test_roles_work_without_public_execute(role_env: RoleEnvironment) -> None:
     assert role_env.one("SELECT to_regclass('public.outbox_0_1000') IS NOT NULL")
 
 
+@pytest.mark.long
 def test_partitions_are_owned_by_the_shared_role(role_env: RoleEnvironment) -> None:
     """The role owns the partitions, so any member can drop them. Readers and writers are unaffected."""
     role_env.write(1)
@@ -236,6 +237,7 @@ def test_roles_have_no_excess_privileges(role_env: RoleEnvironment) -> None:
     assert not role_env.may("monitor1", "DELETE FROM public.outbox_batch"), "a second run revokes excess privileges"
 
 
+@pytest.mark.long
 def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) -> None:
     first, *_ = role_env.write(3)
     with role_env.connect() as connection:

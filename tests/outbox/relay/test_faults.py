@@ -33,6 +33,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
         yield created
 
 
+@pytest.mark.long
 def test_o_04_paused_relays_preserve_order(harness: RelayHarness) -> None:
     """Each pause lasts twenty transactions. The next test pauses with a batch in flight."""
     relays = [harness.start(OUTBOX_BATCH_ROWS="5") for _ in range(3)]
@@ -69,6 +70,7 @@ class BlockingTransport(StreamTransport):
         return super().publish(parts)
 
 
+@pytest.mark.long
 def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> None:
     """Another relay publishes the batch, and the late publish adds no duplicates."""
 

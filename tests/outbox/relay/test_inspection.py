@@ -78,6 +78,7 @@ def test_externally_deleted_entries_are_republished(harness: RelayHarness, how: 
     assert relay() == Counts(), "repaired once"
 
 
+@pytest.mark.long
 def test_repeated_external_trimming_causes_bounded_republishing(harness: RelayHarness) -> None:
     """Only events since the last inspection are republished."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)

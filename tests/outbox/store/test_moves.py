@@ -210,6 +210,7 @@ def test_failover_behind_a_live_connection_neither_loses_nor_republishes(clone: 
     assert adoptions(clone.new) == 0
 
 
+@pytest.mark.long
 def test_outbox_without_batches_is_adopted(move: Move) -> None:
     move.old.write(3)
     move.restore()
@@ -330,6 +331,7 @@ def test_two_relays_adopt_once(move: Move, caplog: pytest.LogCaptureFixture) -> 
     assert adoptions(new) == len(records(caplog, "rebased")) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["another server", "rewritten in place", "adopted by another relay"])
 @every_version
 def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: str) -> None:
@@ -370,6 +372,7 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
     assert harness.outbox() == events
 
 
+@pytest.mark.long
 def test_retention_keeps_expired_events_until_they_are_published(move: Move) -> None:
     old, new = move.old, move.new
     relay = old.relay(check_seconds=60, partition_rows=1000, trim_seconds=0.001)

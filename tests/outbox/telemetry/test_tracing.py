@@ -372,6 +372,7 @@ def test_publish_errors_propagate(spans: InMemorySpanExporter) -> None:
         publish(None, [])
 
 
+@pytest.mark.long
 def test_opentelemetry_is_optional() -> None:
     """The import is blocked, because redis-py imports OpenTelemetry whenever it is installed."""
     program = """

@@ -43,6 +43,7 @@ def generated_commands(*arguments: str, **environment: str) -> list[list[str]]:
     return [line.split() for line in done.stdout.splitlines()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topics", [[], [TOPIC, QUEUE]], ids=["all", "named"])
 @pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
 def test_generated_users_are_denied_no_required_command(

@@ -93,6 +93,7 @@ def streams(folder: Path) -> Iterator[int]:
     server.close()
 
 
+@pytest.mark.long
 def test_certificate_authentication_and_documented_errors(folder: Path, database: int, streams: int) -> None:
     database_url = address("DATABASE_URL", folder, database, client=True)
     redis_url = address("REDIS_URL", folder, streams, client=True)
@@ -150,6 +151,7 @@ def test_certificates_pass_strict_verification(folder: Path, name: str, purpose:
     subprocess.run(command, cwd=folder, check=True)
 
 
+@pytest.mark.long
 def test_system_root_certificates_come_from_ssl_cert_file(
     folder: Path, database: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

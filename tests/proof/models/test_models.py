@@ -77,6 +77,7 @@ def test_model_detects_a_skipped_checkpoint_check(with_sandbox: Callable[[Machin
             state.teardown()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WORKERS)
 def test_commits_lost_before_the_barrier_run_again(name: str, with_sandbox: Callable[[Machine], Machine]) -> None:
     state = with_sandbox(ConsumerMachine)()

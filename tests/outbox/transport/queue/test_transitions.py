@@ -37,6 +37,7 @@ from tests.support.queue_harness import (
 from tests.support.transports import SERVERS, Queue, marker
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_after_every_transition_each_job_is_in_one_place(backend: Queue, seed: int) -> None:
     """Run all worker operations in random order."""
