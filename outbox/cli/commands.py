@@ -62,6 +62,11 @@ def _print_version(wanted: bool) -> None:
         raise typer.Exit
 
 
+def _load_env_files(files: list[Path] | None) -> list[Path]:
+    load_environment(files or ())
+    return files or []  # Typer 0.16 requires a list
+
+
 Version = Annotated[
     bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
 ]
@@ -70,7 +75,7 @@ EnvFiles = Annotated[
     typer.Option(
         "--env-file",
         metavar="FILE",
-        callback=lambda files: load_environment(files or ()),
+        callback=_load_env_files,
         help="Read variables that are not already set from this file. Repeatable; may also follow the command.",
     ),
 ]
