@@ -31,7 +31,7 @@ failures: $(READY)  ## compare a naive implementation with this one in classic f
 # Without cached bytecode, every worker and subprocess compiles its imports again.
 test test-long: export PYTHONDONTWRITEBYTECODE =
 
-test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 5 minutes)
+test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
 test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (about 15 minutes)

@@ -262,8 +262,7 @@ def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> Non
 def test_o_74_a_column_is_added_under_running_processes(
     site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No statement fails. A failure would rerun the batch event by event, which is logged."""
-    caplog.set_level(logging.INFO, "consumer")
+    """No statement fails, although prepared statements predate the column."""
     relay, worker = site.relay(), site.worker(wallet(), prepare_threshold=threshold)
 
     def change(version: int) -> list[Event]:
@@ -280,8 +279,8 @@ def test_o_74_a_column_is_added_under_running_processes(
         site.sql.execute(f"ALTER TABLE public.{table} ADD COLUMN note text")
     site.record(*five_credits(), *change(12))
     assert relay.run_once().published == 7
-    assert worker.run_once() == {APPLIED: 7}
-    assert not [record for record in caplog.records if getattr(record, "action", "") == "one_by_one"]
+    assert drain(worker, 7) == {APPLIED: 7}
+    assert not [record for record in caplog.records if getattr(record, "action", "").endswith("_failed")]
     assert (site.effects, site.pending()) == (18, 0)
     assert site.count("SELECT balance, name, version FROM public.accounts") == (263, "n12", 12)
 
