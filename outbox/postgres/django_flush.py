@@ -26,7 +26,7 @@ _PRESERVED = "outbox_schema_version", "consumer_schema_version", "outbox_epoch"
 
 def extend_flush_in_tests(django: Any) -> None:
     """Extend the flush of this connection's backend. Does nothing outside Django's test environment."""
-    # `mail.outbox` exists only between setup_test_environment() and teardown_test_environment().
+    # Django's test environment and test cases create `mail.outbox`.
     if _is_testing() and django.vendor == "postgresql":
         _extend(django.ops.__class__)
 

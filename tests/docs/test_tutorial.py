@@ -148,7 +148,7 @@ def _assert_output(terminal: Terminal, command: str, expected: str) -> None:
     """Run a command and compare its output. Retry read-only commands until the deadline."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
-        output = terminal.run(command)
+        output = re.sub(r".* s elapsed\) …\n", "", terminal.run(command))  # progress lines of a slow machine
         if VARIABLE.sub("…", output) == VARIABLE.sub("…", expected):
             return
         if not command.startswith(READ_ONLY_COMMANDS) or time.monotonic() > deadline:

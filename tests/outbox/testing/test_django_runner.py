@@ -91,10 +91,11 @@ def test_producer_tests_pass(tmp_path: Path, postgres_url: str, sqlite: bool) ->
     assert (done.returncode, "Ran 7 tests" in done.stderr) == (0, True), done.stderr
 
 
-def test_flush_outside_tests_keeps_the_outbox(django_database_url: str) -> None:
+def test_flush_outside_tests_keeps_the_outbox(django_database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from django.core.management import call_command
     from django.db import connection, transaction
 
+    monkeypatch.delattr("django.core.mail.outbox", raising=False)  # left by a TestCase that ran in this process
     with transaction.atomic():
         record(connection, event())
     call_command("flush", interactive=False)
