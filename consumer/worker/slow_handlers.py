@@ -41,7 +41,7 @@ class HandlerCall:
 
     @property
     def grace_seconds(self) -> float:
-        """How long ``timeout_seconds`` keeps the call from counting as stalled; 0 if it is not set."""
+        """The extension of the stall limit by ``timeout_seconds``; 0 if that is not set."""
         timeout = self.handler.timeout_seconds
         return timeout + _INTERRUPTED_SECONDS if timeout else 0.0
 

@@ -208,7 +208,7 @@ def refusal_reason(store: Store, connection: Connection, transport: Transport) -
 
 
 def seize(store: Store, connection: Connection, transport: Transport) -> None:
-    """Give the lease to this database, whoever holds it. Its next renewal clears a recorded refusal.
+    """Give the lease to this database unconditionally. Its next renewal clears a recorded refusal.
 
     Raises:
         TransportError: Redis failed.

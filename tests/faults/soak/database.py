@@ -41,7 +41,7 @@ _HAS_UNFLUSHED_COMMITS = """
 
 
 class CopyMethod(enum.Enum):
-    """How a database is copied to a new server."""
+    """The method of copying a database to a new server."""
 
     DUMP = enum.auto()  #: a new cluster, with other transaction IDs
     SNAPSHOT = enum.auto()  #: the same cluster and timeline, like a disk snapshot
