@@ -14,10 +14,14 @@ DAY_SECONDS = 86_400
 
 
 class Order(enum.Enum):
-    """The order in which a handler receives the versions of a key."""
+    """The order in which a handler receives the events of a key."""
 
     #: Every event once, in any order: for deltas ("50.00 more").
     ANY = "any"
+    #: Every event of a key one at a time, in commit order: for handlers that read and then write. Events need a key.
+    #: The order is per topic and key, across all types that the consumer handles with this order. An event that is
+    #: retried or dead-lettered holds up the later events of its key.
+    KEY = "key"
     #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
     LATEST = "latest"
     #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key

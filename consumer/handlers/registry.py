@@ -160,10 +160,10 @@ class Consumer:
         retried, until the failing events are isolated. Annotate typed payloads as ``list[Envelope[Payment]]``.
 
         Raises:
-            SettingsError: As for `on`, or the order is `Order.NEXT`, where a failure must block later events.
+            SettingsError: As for `on`, or the order is `Order.KEY` or `Order.NEXT`, where a failure blocks its key.
         """
-        if order is Order.NEXT:
-            raise SettingsError(f"consumer {self.name}: on_batch does not support Order.NEXT; use on")
+        if order in (Order.KEY, Order.NEXT):
+            raise SettingsError(f"consumer {self.name}: on_batch does not support {order}; use on")
         return self._register("on_batch", type, retry, timeout_seconds, order=order, raw=raw)
 
     def job(
@@ -203,7 +203,7 @@ class Consumer:
             )
         if not isinstance(order, Order):
             raise SettingsError(
-                f"consumer {self.name}: order must be Order.ANY, Order.LATEST or Order.NEXT, got {order!r}"
+                f"consumer {self.name}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
             )
         if timeout_seconds is not None and not (
             isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= DAY_SECONDS

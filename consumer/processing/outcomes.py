@@ -17,6 +17,7 @@ from outbox.text.redaction import redact
 from outbox.transport import Delivery, Settled
 
 _MAX_ERROR_CHARACTERS = 1000
+_VERSIONED = (Order.LATEST, Order.NEXT)
 _EXPIRED = {
     "no_handler": "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)",
     "gap": "timed out waiting for earlier versions (CONSUMER_GAP_SECONDS)",
@@ -148,11 +149,19 @@ class Item:
 
     @property
     def entity(self) -> Entity | None:
-        """The scope of its version, if its handler is ordered."""
+        """The scope of its version, if its handler is ordered by version."""
         event, handler = self.event, self.handler
-        if event is None or handler is None or handler.order is Order.ANY or event.key is None:
+        if event is None or handler is None or handler.order not in _VERSIONED or event.key is None:
             return None
         return Entity(event.topic, "" if handler.order is Order.NEXT else event.type, event.key)
+
+    @property
+    def ordering_key(self) -> tuple[str, str] | None:
+        """Its topic and key, if its handler has `Order.KEY`. Items that share them must run one at a time, in order."""
+        event, handler = self.event, self.handler
+        if event is None or handler is None or handler.order is not Order.KEY or event.key is None:
+            return None
+        return event.topic, event.key
 
     @property
     def version(self) -> int:
@@ -176,10 +185,11 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
         if consumer.ignores(event.type) and not item.leased_retry:
             item.outcome = IGNORED  # needs no transaction
         return item
-    if handler.order is not Order.ANY:
-        if event.key is None or event.version is None:
-            missing = "key" if event.key is None else "version"
-            return _invalid(item, f"no_{missing}", f"a handler with {handler.order} needs events with a {missing}")
+    if handler.order is not Order.ANY and event.key is None:
+        return _invalid(item, "no_key", f"a handler with {handler.order} needs events with a key")
+    if handler.order in _VERSIONED:
+        if event.version is None:
+            return _invalid(item, "no_version", f"a handler with {handler.order} needs events with a version")
         if handler.order is Order.NEXT and event.version < 1:
             return _invalid(item, "no_version", f"a handler with {handler.order} needs versions starting at 1")
     try:
