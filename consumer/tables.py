@@ -195,6 +195,7 @@ def metadata(schema: str = "public") -> MetaData:
         ),
         Column("causes", ARRAY(Text), doc="the exceptions that led to `error`, outermost first"),
         Column("traceback", Text, doc="the traceback of `error` and its causes"),
+        Column("dead_letter", Text, doc="a dead letter that awaits the `on_dead` callback, as JSON"),
         UniqueConstraint("consumer", "event_id", name="message_failures_event"),
         Index("message_failures_due", "consumer", "next_attempt_at", "id"),
         Index("message_failures_gap", "consumer", "topic", "key", "version", postgresql_where="reason = 'gap'"),
@@ -254,5 +255,12 @@ def metadata(schema: str = "public") -> MetaData:
         Column("progress_at", time, doc="when the backfill last advanced"),
         PrimaryKeyConstraint("consumer", "stream", "state"),
         info={"doc": "Ranges of a stream that this database may lack; see docs/operations/replay.md."},
+    )
+    Table(
+        "consumer_pauses",
+        meta,
+        Column("consumer", Text, primary_key=True, doc="the consumer"),
+        Column("paused_at", time, nullable=False, server_default=text("clock_timestamp()"), doc="when it was paused"),
+        info={"doc": "Consumers that an operator has paused with `consumer pause`."},
     )
     return meta

@@ -18,13 +18,14 @@ CONSUMING: Final[Privileges] = {
     "consumer_checkpoints": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_positions": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_gaps": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_pauses": "SELECT",
 }
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
 DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
 
 _READING: Final[Privileges] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
-#: Requeue, discard, cancel and forget. Locking a row requires UPDATE.
+#: Requeue, discard, cancel, forget, pause and resume. Locking a row requires UPDATE.
 _OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
@@ -33,6 +34,7 @@ _OPERATING: Final[Privileges] = {
     "consumer_checkpoints": "INSERT, UPDATE, DELETE",
     "consumer_positions": "INSERT, UPDATE, DELETE",
     "consumer_gaps": "INSERT, UPDATE, DELETE",
+    "consumer_pauses": "INSERT, DELETE",
 }
 
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.

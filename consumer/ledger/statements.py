@@ -35,6 +35,7 @@ _TABLES = (
     "consumer_checkpoints",
     "consumer_positions",
     "consumer_gaps",
+    "consumer_pauses",
 )
 
 
