@@ -17,24 +17,16 @@ from dataclasses import replace
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Literal
+from typing import Any
 
-from outbox.envelope import is_queue
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.naming import topic_of
-from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.relayed import RelayedTransport
-from outbox.transport.redis.replies import query_optional, raise_unless_recoverable
+from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import claiming, lookup
-from outbox.transport.stream.diagnostics import denied_probes, refused_features, server_facts
-from outbox.transport.stream.probes import (
-    CLUSTER_PROBES,
-    KEY_ACCESS_COMMANDS,
-    command_name,
-    probes_for,
-)
+from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
 from outbox.transport.types import (
     Claim,
@@ -50,8 +42,6 @@ _FORGET = Script.of("stream/forget")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
-#: Pages of about 1,000 keys that `StreamTransport.scan_topics` reads per server.
-_SCAN_PAGES = 100
 
 
 class StreamTransport(RelayedTransport):
@@ -237,76 +227,38 @@ class StreamTransport(RelayedTransport):
         """
         return lookup.delivery_states(self._servers, self._key(stream), receipt)
 
-    # --- diagnostics ---
+    # --- diagnostics; these raise TransportUnavailable if the server is unavailable ---
+
+    @property
+    def _diagnostics(self) -> StreamDiagnostics:
+        return StreamDiagnostics(self._servers, self._key)
 
     def nodes(self) -> list[str]:
-        """Return the names of the primaries, for `facts`. A standalone server has an empty name.
-
-        Raises:
-            TransportUnavailable: No cluster node responds.
-        """
+        """Return the names of the primaries, for `facts`. A standalone server has an empty name."""
         return list(self._servers.nodes())
 
     def facts(self, node: str = "") -> ServerFacts:
-        """Return a server's diagnostics, omitting those that it denies.
+        """Return a server's diagnostics, omitting those that it denies."""
+        return self._diagnostics.facts(node)
 
-        Raises:
-            TransportUnavailable: The server is unavailable.
-        """
-        return server_facts(self._servers.nodes()[node], node)
-
-    def refused(self, stream: str, side: Literal["relay", "consumer"]) -> list[str]:
-        """Return the commands of `side` that the current user may not run on the stream or its marker.
-
-        Each command is sent with arguments that have no effect; Redis checks permissions first.
-
-        Raises:
-            TransportUnavailable: The server is unavailable.
-        """
-        probes = [*(CLUSTER_PROBES if isinstance(self._servers, Cluster) else ()), *probes_for(stream, side)]
-        return [
-            command_name(probe)
-            for _, probe in denied_probes(self._servers, self._key, [(stream, probe) for probe in probes])
-        ]
+    def refused(self, stream: str, side: Side) -> list[str]:
+        """Return the commands of `side` that the current user may not run on the stream or its marker."""
+        return self._diagnostics.refused(stream, side)
 
     def refused_features(self, stream: str, waits: Sequence[str] = ()) -> dict[str, str]:
-        """Return the server's error for each script or feature that it refuses. The probes have no effect.
+        """Return the server's error for each script or feature that it refuses."""
+        return self._diagnostics.refused_features(stream, waits)
 
-        Raises:
-            TransportUnavailable: The server is unavailable.
-        """
-        return refused_features(self._servers, self._key(stream), is_queue(stream), waits)
-
-    def closed(self, streams: Sequence[str], side: Literal["relay", "consumer"]) -> list[str]:
-        """Return the streams whose entries or markers the current user may not read or write, in one round trip.
-
-        Raises:
-            TransportUnavailable: The server is unavailable.
-        """
-        probes = [
-            (stream, probe)
-            for stream in streams
-            for probe in probes_for(stream, side)
-            if probe[0] in KEY_ACCESS_COMMANDS
-        ]
-        return list(dict.fromkeys(stream for stream, _ in denied_probes(self._servers, self._key, probes)))
+    def closed(self, streams: Sequence[str], side: Side) -> list[str]:
+        """Return the streams whose entries or markers the current user may not read or write."""
+        return self._diagnostics.closed(streams, side)
 
     def scan_topics(self) -> set[str] | None:
-        """Return the published topics and queues that a bounded key scan finds, for diagnostics.
+        """Return the published topics and queues that a bounded key scan finds.
 
         Returns None if it finds none but is incomplete, because SCAN is denied or the server has too many keys.
         """
-        streams, complete = set[str](), True
-        for server in self._servers.nodes().values():
-            cursor = b"0"
-            for _ in range(_SCAN_PAGES):
-                reply = query_optional(server, b"SCAN", cursor, b"MATCH", "*{*}:relay", b"COUNT", 1000)
-                cursor, keys = (str(int(reply[0])).encode(), reply[1]) if reply else (b"", [])
-                names = (key.decode(errors="replace").removesuffix("}:relay").partition("{") for key in keys)
-                streams.update(stream for prefix, _, stream in names if prefix == self._prefix)
-                if cursor in (b"", b"0"):
-                    break
-            complete &= cursor == b"0"
+        streams, complete = self._diagnostics.scan_streams(self._prefix)
         topics = {topic_of(stream) for stream, owner in self.owners(sorted(streams)).items() if isinstance(owner, str)}
         return topics if topics or complete else None
 
