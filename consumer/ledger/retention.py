@@ -28,7 +28,8 @@ from consumer.ledger.statements import (
     qualify,
 )
 from outbox.postgres import isolation
-from outbox.postgres.partitions import Partition, Partitions, covered_until
+from outbox.postgres.partitioned_table import Partition
+from outbox.postgres.partitions import Partitions, covered_until
 
 _DAY_MS = 86_400_000
 #: Pages of entity_versions scanned per cleanup call (128 MiB).

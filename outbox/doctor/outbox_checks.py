@@ -12,7 +12,7 @@ from outbox.doctor.postgres_checks import check_partition_privileges, check_purg
 from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, StreamUnusable
 from outbox.extension import consumer_extension
-from outbox.postgres.partitions import MOVED_ROWS
+from outbox.postgres.partitioned_table import MOVED_ROWS
 from outbox.postgres.roles import MAINTENANCE
 from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason

@@ -11,7 +11,7 @@ from outbox.doctor.findings import Finding, Limits, error, ok, warning
 from outbox.errors import SchemaError, SettingsError
 from outbox.postgres import access, connections, poolers, publications
 from outbox.postgres import schema as schemas
-from outbox.postgres.partitions import Partition
+from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.roles import Role, table_names
 from outbox.store import (
     Connection,

@@ -8,6 +8,7 @@
 - `schema`: The migration runner and revision checks.
 - `caller_migration`: Migrations inside the caller's transaction.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.
+- `partitioned_table`: Catalog queries and DDL for partitions.
 - `publications`: Logical replication of the partitioned tables.
 - `roles`: Privileges and the role script.
 - `access`: Grants that result from default privileges.

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from psycopg import sql
 
-from outbox.postgres.partitions import Partition, Partitions, covered_until
+from outbox.postgres.partitioned_table import Partition
+from outbox.postgres.partitions import Partitions, covered_until
 from outbox.store.server import is_readable
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import Window
@@ -125,7 +126,7 @@ class PartitionQueries:
     def create(self, connection: Connection, rows: int, ahead: int) -> int:
         """Create partitions of `rows` positions, up to `ahead` beyond the newest position, and return the count.
 
-        See `outbox.postgres.partitions.Partitions.make`.
+        See `outbox.postgres.partitions.Partitions.create`.
         """
         newest = _newest_position(self._sql, connection)
         present = self._partitions.present(connection)

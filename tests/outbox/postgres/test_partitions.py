@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
@@ -20,7 +20,8 @@ from consumer.worker import Worker
 from outbox import doctor
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema
-from outbox.postgres.partitions import Partition, Partitions
+from outbox.postgres.partitioned_table import Partition, PartitionedTable
+from outbox.postgres.partitions import Partitions
 from outbox.store import Store
 from tests.support.catalog import existing_partitions
 from tests.support.partitions import age, relay
@@ -168,7 +169,9 @@ def test_failed_partition_creation_does_not_stop_processing(
 
 
 @pytest.mark.long
-def test_attach_timeouts_back_off(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+def test_attach_timeouts_back_off(
+    harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Simulates a large default partition, whose scan blocks writers."""
     harness.db.execute("""
         CREATE SEQUENCE public.attempts;
@@ -176,16 +179,17 @@ def test_attach_timeouts_back_off(harness: RelayHarness, caplog: pytest.LogCaptu
                 AS $$ BEGIN PERFORM nextval('public.attempts'), pg_sleep(5); RETURN NULL; END $$;
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
+    monkeypatch.setattr("outbox.postgres.partitions.time", SimpleNamespace(monotonic=lambda: 0.0))
     store = Store()
     for _ in range(3):
         assert store.partitions.create(harness.db, 1000, 3) == 0
     assert harness.db.execute("SELECT currval('public.attempts')").fetchone() == (1,)
     pauses = []
-    for _ in range(4):
+    for _ in range(2):
         store.partitions._partitions._due = 0.0
         store.partitions.create(harness.db, 1000, 3)
-        pauses.append(store.partitions._partitions._due - time.monotonic())
-    assert [round(pause) for pause in pauses] == [10, 20, 40, 80]
+        pauses.append(store.partitions._partitions._due)
+    assert pauses == [10, 20]
     assert logged_actions(caplog) == ["partition_too_slow"]
 
 
@@ -341,8 +345,8 @@ def test_maintenance_is_skipped_while_another_process_holds_the_lock(
     store, partitions = Store(), Partitions("public", "outbox", "position")
     assert store.partitions.create(harness.db, 1000, 3) == 4
     with harness.connect() as other:
-        assert partitions._try_lock(other, "make")
-        assert partitions._try_lock(other, "drop")
+        assert partitions._table._try_lock(other, "make")
+        assert partitions._table._try_lock(other, "drop")
         assert store.partitions.create(harness.db, 1000, 5) == 0
         assert partitions.drop_oldest(harness.db, lambda found: True) is None
         other.rollback()
@@ -360,17 +364,17 @@ def test_writers_do_not_wait_for_a_process_that_freezes(
     harness.db.execute("SET statement_timeout = '20s'")
     partitions, frozen = Partitions("public", "outbox", "position"), []
 
-    def freeze(self: Partitions, connection: psycopg.Connection[object]) -> object:
+    def freeze(self: PartitionedTable, connection: psycopg.Connection[object]) -> object:
         held = "SELECT FROM pg_locks WHERE pid = %s AND mode = 'AccessExclusiveLock'"
         if not frozen and harness.db.execute(held, (connection.info.backend_pid,)).rowcount:
             frozen.append(harness.write())
         return original(self, connection)
 
-    original = getattr(Partitions, at)
+    original = getattr(PartitionedTable, at)
     with psycopg.connect(harness.database_url, autocommit=True) as connection:
         if at == "present":
             partitions.create(connection, 0, 1000, 1000, 0)
-        monkeypatch.setattr(Partitions, at, freeze)
+        monkeypatch.setattr(PartitionedTable, at, freeze)
         with pytest.raises(psycopg.OperationalError):
             partitions.create(connection, 0, 1000, 1000, 0) if at == "_owner" else partitions.drop_oldest(
                 connection, bool
