@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
 
 from consumer.cli.loading import load_or_report
-from consumer.cli.options import Schema, Target, load_settings
-from consumer.operations.doctor import examine
+from consumer.cli.options import Schema, load_settings
+from consumer.handlers import Consumer
+from consumer.operations.startup import examine_all
 from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import draining
+from consumer.runtime.slots import allocate_slots, check_distinct
 from consumer.runtime.supervisor import Supervisor
 from consumer.runtime.threads import WorkerPool
+from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import allocate_states
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
@@ -27,9 +30,13 @@ from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
 from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
 
+_log = logging.getLogger("consumer")
+
 
 def run(
-    target: Target,
+    targets: Annotated[
+        list[str], typer.Argument(metavar="MODULE:NAME...", help="One or more Consumers, e.g. myapp.handlers:wallet.")
+    ],
     schema: Schema = None,
     strict: StrictStart = False,
     log_level: LogLevel = "info",
@@ -45,6 +52,8 @@ def run(
 ) -> None:
     """Consume until SIGTERM or Ctrl-C. Any number of instances can run, on any number of machines.
 
+    Every process runs all the listed consumers, with the same settings.
+
     After SIGTERM, running handlers have CONSUMER_DRAIN_SECONDS to finish; a second signal exits immediately.
 
     Exit code 70: a handler could not be interrupted after its timeout_seconds. 75: the drain timed out and unfinished
@@ -53,36 +62,45 @@ def run(
     Example: consumer run myapp.handlers:wallet --processes 4
     """
     configure_logging(log_level, log_format)
-    consumer = load_or_report(target)
+    consumers = [load_or_report(target) for target in targets]
+    check_distinct(consumers)
     concurrency = {"processes": processes, "threads": threads}
     settings = load_settings(
         schema, strict, **{name: number for name, number in concurrency.items() if number is not None}
     )
-    install_console_handler(log_format, processes=settings.processes, threads=settings.threads)
+    install_console_handler(log_format, processes=settings.processes, threads=settings.threads * len(consumers))
     check_monkey_patching()
-    log = logging.getLogger("consumer")
     if settings.processes > 1:
-        supervisor = Supervisor(
-            consumer,
-            settings,
-            lambda: preflight_exit_code(lambda: examine(consumer, settings), strict=settings.strict),
-            create_metrics(settings),
-        )
-        if code := supervisor.run():
-            raise typer.Exit(code)
-        log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
-        return
+        _run_supervised(consumers, settings)
+    else:
+        _run_in_process(consumers, settings)
+    for consumer in consumers:
+        _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
+
+
+def _run_supervised(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
+    supervisor = Supervisor(
+        consumers,
+        settings,
+        lambda: preflight_exit_code(lambda: examine_all(consumers, settings), strict=settings.strict),
+        create_metrics(settings),
+    )
+    if code := supervisor.run():
+        raise typer.Exit(code)
+
+
+def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
     metrics = create_metrics(settings)
     worker = (
-        Worker(consumer, settings, observer=metrics)
-        if settings.threads == 1
-        else WorkerPool(consumer, settings, allocate_states(settings.threads), observer=metrics)
+        Worker(consumers[0], settings, observer=metrics)
+        if len(consumers) == settings.threads == 1
+        else WorkerPool(allocate_slots(consumers, settings.threads), settings, observer=metrics)
     )
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds, settings.prefix), metrics),
         draining(worker, settings.drain_seconds) as stop,
-        service_lifecycle(stop, lambda: examine(consumer, settings), strict=settings.strict),
+        service_lifecycle(stop, lambda: examine_all(consumers, settings), strict=settings.strict),
     ):
-        log.info("consumer %s started", consumer.name, extra={"action": "consumer_started"})
+        for consumer in consumers:
+            _log.info("consumer %s started", consumer.name, extra={"action": "consumer_started"})
         worker.run()
-    log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})

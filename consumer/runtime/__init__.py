@@ -1,6 +1,7 @@
 """Run workers in threads and processes, and shut them down.
 
 - `threads`: a pool of workers in one process.
+- `slots`: each consumer's shared state and crash records.
 - `supervisor`, `forking`: start and replace worker processes.
 - `forwarding`: send their measurements to the process that serves metrics.
 - `shutdown`: the drain deadline.

@@ -12,17 +12,18 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from consumer.handlers import Consumer
 from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.shutdown import draining
+from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, record_crash
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
-from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states, crash_records, heartbeats
+from consumer.worker.shared_state import WorkerState
 from outbox.errors import OutboxError
 from outbox.postgres import schema as schemas
 from outbox.telemetry.endpoint import MetricsRenderer, serve
@@ -45,19 +46,22 @@ _GRACE_SECONDS = 15.0
 class _Slot:
     """A process slot. Its shared memory and crash records pass from each child to its replacement."""
 
-    states: list[WorkerState]
-    crashes: list[CrashRecord] = field(default_factory=list)
+    consumers: list[ConsumerSlot]
     pid: int | None = None
     started_at: float = 0.0
     due: float = 0.0
     delay: float = 0.0
 
+    @property
+    def states(self) -> list[WorkerState]:
+        return [state for consumer in self.consumers for state in consumer.states]
+
 
 class Supervisor:
-    """Runs ``settings.processes`` children with ``settings.threads`` workers each.
+    """Runs ``settings.processes`` children, each with ``settings.threads`` workers per consumer.
 
     Args:
-        consumer: The handlers.
+        consumers: The consumers that every child runs.
         settings: See `consumer.settings.ConsumerSettings`.
         preflight: The startup check, run in its own child. Returns an exit code. In strict mode, workers start only
             after it returns 0.
@@ -66,13 +70,13 @@ class Supervisor:
 
     def __init__(
         self,
-        consumer: Consumer,
+        consumers: Sequence[Consumer],
         settings: ConsumerSettings,
         preflight: Callable[[], int],
         metrics: MetricsRenderer | None = None,
     ) -> None:
-        self._consumer, self._settings, self._preflight = consumer, settings, preflight
-        self._slots = [_Slot(allocate_states(settings.threads)) for _ in range(settings.processes)]
+        self._consumers, self._settings, self._preflight = consumers, settings, preflight
+        self._slots = [_Slot(allocate_slots(consumers, settings.threads)) for _ in range(settings.processes)]
         self._metrics = metrics
         self._forwarder = Forwarder() if metrics else None
         self._monitor: int | None = None
@@ -106,13 +110,14 @@ class Supervisor:
                 return self._exit_code
             for slot in self._slots:
                 self._start(slot)
-            _log.info(
-                "consumer %s started: %d processes with %d threads each",
-                self._consumer.name,
-                self._settings.processes,
-                self._settings.threads,
-                extra={"action": "consumer_started"},
-            )
+            for consumer in self._consumers:
+                _log.info(
+                    "consumer %s started: %d processes with %d threads each",
+                    consumer.name,
+                    self._settings.processes,
+                    self._settings.threads,
+                    extra={"action": "consumer_started"},
+                )
             while self._is_running():
                 self._wait()
                 self._reap()
@@ -138,7 +143,7 @@ class Supervisor:
         settings = self._settings
         try:
             observer = self._forwarder.send if self._forwarder else None
-            pool = WorkerPool(self._consumer, settings, slot.states, slot.crashes, observer=observer)
+            pool = WorkerPool(slot.consumers, settings, observer=observer)
             with draining(pool, settings.drain_seconds) as stop:
                 signal.signal(signal.SIGTERM, lambda _signum, _frame: stop())
                 unblock()
@@ -172,8 +177,8 @@ class Supervisor:
         self._forker.on_parent_exit(lambda: os._exit(0))
         settings = self._settings
         assert settings.http_port is not None
-        states = [state for slot in self._slots for state in slot.states]
-        health = Health(heartbeats(states), settings.standstill_seconds, settings.prefix)
+        consumers = [consumer for slot in self._slots for consumer in slot.consumers]
+        health = Health(heartbeats(consumers), settings.standstill_seconds, settings.prefix)
         if self._metrics and self._forwarder:
             receiving = threading.Thread(target=self._forwarder.receive, args=(self._metrics,), name="measurements")
             receiving.daemon = True
@@ -261,15 +266,14 @@ class Supervisor:
             if not self._stop_requests:
                 self._stop()
             return
-        crashes = crash_records(slot.states)
-        slot.crashes = slot.crashes[slot.states[0].recovered_count :] + crashes
-        self._schedule_restart(slot)
+        crashes = record_crash(slot.consumers)
+        self._schedule_restart(slot, counted_crash=any(crash.explained for crash in crashes))
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
         running = sum(len(crash.deliveries) + len(crash.rows) for crash in crashes)
         _log.warning(
             "process %d of consumer %s terminated %s%s; restarting%s",
             pid,
-            self._consumer.name,
+            ", ".join(consumer.name for consumer in self._consumers),
             how,
             f", while handling {running} events" if running else "",
             f" in {slot.delay:.1f} s" if slot.delay else "",
@@ -277,13 +281,11 @@ class Supervisor:
         )
 
     @staticmethod
-    def _schedule_restart(slot: _Slot) -> None:
-        """Schedule the replacement, with backoff if the child made no progress."""
+    def _schedule_restart(slot: _Slot, *, counted_crash: bool = False) -> None:
+        """Schedule the replacement, with backoff if the child made no progress. Counting a crash is progress."""
         now = time.monotonic()
         progressed = now - slot.started_at >= _STABLE_SECONDS or any(state.has_progressed for state in slot.states)
-        progressed = progressed or any(
-            crash.explained for crash in crash_records(slot.states)
-        )  # counting a crash is progress
+        progressed = progressed or counted_crash
         slot.delay = 0.0 if progressed else min(max(_RESTART_SECONDS, 2 * slot.delay), _MAX_RESTART_SECONDS)
         slot.due = now + slot.delay
 

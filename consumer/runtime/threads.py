@@ -1,7 +1,8 @@
-"""A pool of worker threads. The workers share only the Consumer; each has its own connections."""
+"""Run the workers of a process in threads. Each worker has its own connections."""
 
 from __future__ import annotations
 
+import logging
 import os
 import queue
 import secrets
@@ -10,22 +11,19 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from consumer.handlers import Consumer
+from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.shared_state import CrashRecord, WorkerState, heartbeats
 from outbox.telemetry import Observer
+
+_log = logging.getLogger("consumer")
 
 
 class WorkerPool:
-    """Runs one worker per state, with the lifecycle methods of `Worker`.
+    """Runs the workers of one process, with the lifecycle methods of `Worker`.
 
-    Only the first worker recovers crash records and leases suspected poison messages from PostgreSQL, so that one's
-    crash is not counted against another. Any worker can run those that it reclaims from Redis.
-
-    Args:
-        states: The state of each worker.
-        crashes: Crash records of previous workers.
+    Only a consumer's first worker recovers crash records and leases suspected poison messages from PostgreSQL. Any
+    worker can run those that it reclaims from Redis.
 
     Attributes:
         pulses: Worker heartbeats, for `outbox.telemetry.health`.
@@ -35,27 +33,24 @@ class WorkerPool:
     """
 
     def __init__(
-        self,
-        consumer: Consumer,
-        settings: ConsumerSettings,
-        states: Sequence[WorkerState],
-        crashes: Sequence[CrashRecord] = (),
-        *,
-        observer: Observer | None = None,
+        self, slots: Sequence[ConsumerSlot], settings: ConsumerSettings, *, observer: Observer | None = None
     ) -> None:
         self._settings = settings
-        self.pulses = heartbeats(states)
+        self.pulses = heartbeats(slots)
         name = f"{settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        suspect_lock = threading.Lock()
         self._workers = [
             Worker(
-                consumer,
+                slot.consumer,
                 settings.model_copy(update={"process_name": f"{name}-{number}"}),
                 observer=observer,
                 note=state,
-                wills=() if number else crashes,
+                wills=() if number else slot.crashes,
                 suspects=not number,
+                suspect_lock=suspect_lock,
             )
-            for number, state in enumerate(states)
+            for slot in slots
+            for number, state in enumerate(slot.states)
         ]
 
     def run(self) -> None:
@@ -69,16 +64,17 @@ class WorkerPool:
             return
         results: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
-        def work(worker: Worker) -> None:
+        def work(name: str, worker: Worker) -> None:
             error: BaseException | None = None
             try:
                 worker.run()
             except BaseException as caught:
                 error = caught
+                _log.error("%s failed; stopping the other workers", name, extra={"action": "worker_failed"})
             results.put(error)
 
-        for number, worker in enumerate(self._workers):
-            threading.Thread(target=work, args=(worker,), name=f"worker-{number}", daemon=True).start()
+        for name, worker in zip(self.pulses, self._workers, strict=True):
+            threading.Thread(target=work, args=(name, worker), name=name, daemon=True).start()
         failure, deadline = None, float("inf")
         for _ in self._workers:
             try:

@@ -10,6 +10,7 @@
 - `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
 - `slow_handlers`: logs handler calls that approach the liveness limit.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
+- `isolation`: one suspected poison message at a time per process.
 - `status_report`: the consumer's report for `outbox status`.
 - `maintenance`: ledger partitions, retention and stream cleanup.
 """

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from consumer.handlers import Consumer
 from consumer.settings import ConsumerSettings
+from consumer.worker.isolation import SuspectLock
 from consumer.worker.shared_state import WorkerState
 from outbox.retry import Stop
 from outbox.telemetry import Observer
@@ -24,3 +25,4 @@ class WorkerContext:
     observe: Observer  # never raises
     observed: bool  # an observer was given
     stopping: Stop
+    suspect_lock: SuspectLock = field(default_factory=SuspectLock)

@@ -30,6 +30,7 @@ from consumer.worker.crash_recovery import CrashRecovery
 from consumer.worker.fetcher import Fetcher
 from consumer.worker.groups import GroupRunner
 from consumer.worker.held import HeldDeliveries
+from consumer.worker.isolation import SuspectLock
 from consumer.worker.limits import LIMITS_SECONDS
 from consumer.worker.maintenance import Maintenance
 from consumer.worker.progress import ProgressReporter
@@ -58,9 +59,10 @@ class Worker:
         transport: The source of deliveries. Default: streams and queues at ``settings.redis_url``.
         engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
         observer: Receives the measurements of `outbox.telemetry`.
-        note: Shared memory for the worker's state. `WorkerPool` sets this and the next two; applications omit them.
+        note: Shared memory for the worker's state. `WorkerPool` sets this and the rest; applications omit them.
         wills: Crash records of previous workers, which are recovered first.
-        suspects: Whether to lease events that may have crashed a process. One thread per process does.
+        suspects: Whether to lease events that may have crashed a process. One worker per consumer does.
+        suspect_lock: Shared by the workers of a process, so that they run one such event at a time.
 
     Attributes:
         pulses: The worker's heartbeat, for `outbox.telemetry.health`.
@@ -80,6 +82,7 @@ class Worker:
         note: WorkerState | None = None,
         wills: Sequence[CrashRecord] = (),
         suspects: bool = True,
+        suspect_lock: threading.Lock | None = None,
     ) -> None:
         self._process_id = os.getpid()
         self._consumer = consumer
@@ -105,6 +108,7 @@ class Worker:
         self._stopping = Stop()
         self._closing, self._closed = threading.Lock(), False
         self._redis_unavailable = False  # Redis was unavailable in the last iteration
+        self._suspect_lock = SuspectLock(suspect_lock)
         context = WorkerContext(
             consumer,
             settings,
@@ -114,6 +118,7 @@ class Worker:
             guarded(observer),
             observer is not None,
             self._stopping,
+            self._suspect_lock,
         )
         self._subscription = subscription = Subscription(context)
         self._sizer = BatchSizer(
@@ -175,6 +180,7 @@ class Worker:
                     self._state.mark_progress()
                 self._update_heartbeat()
         finally:
+            self._suspect_lock.release()
             self.close()
 
     def _refuse_fork(self) -> None:
@@ -280,6 +286,9 @@ class Worker:
             if isinstance(error, StaleConsumer):
                 self._held.release_all()
             raise
+        finally:
+            if not self._held.fetched:
+                self._suspect_lock.release()
 
     def _iterate(self) -> Counter[Outcome]:
         self._processor.reporter.summarize()

@@ -31,6 +31,7 @@ class Reclaimer:
         self._transport = context.transport
         self._name = context.name
         self._observe = context.observe
+        self._suspect_lock = context.suspect_lock
         self._subscription = subscription
         self._sizer = sizer
         self._held = held
@@ -78,7 +79,7 @@ class Reclaimer:
 
     def next_suspect(self) -> list[Delivery]:
         """Return the next suspected poison message that this worker still owns, and count its delivery."""
-        while self._held.suspects:
+        while self._held.suspects and self._suspect_lock.acquire():
             ours = self._transport.recount(self._consumer.name, self._name, self._held.suspects[:1])
             del self._held.suspects[0]
             if ours:

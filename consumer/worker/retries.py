@@ -24,6 +24,7 @@ class RetryPoller:
     def __init__(self, context: WorkerContext, processor: Processor, sizer: BatchSizer, suspects: bool) -> None:
         self._settings, self._state = context.settings, context.state
         self._processor, self._sizer, self._lease_suspects = processor, sizer, suspects
+        self._suspect_lock = context.suspect_lock
         self.timer, self.wake_timer = Timer(), Timer()
         self._suspects_timer = Timer(time.monotonic() + _SUSPECTS_SECONDS)
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
@@ -43,8 +44,10 @@ class RetryPoller:
             self._processor.wake()
         if not self.timer.is_due():
             return []
-        suspects = self._lease_suspects and (idle or self._suspects_timer.is_due())
+        suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
         found, seconds = self._processor.due(self._lease_seconds, self._sizer.count, suspects)
+        if suspects and not (found and found[0].starts > 1):
+            self._suspect_lock.release()
         if found:
             self._state.leased(found[0].lease)
             if found[0].starts > 1:

@@ -169,8 +169,3 @@ def crash_records(states: Sequence[WorkerState]) -> list[CrashRecord]:
     records = [record for state in states if (record := state.crash_record())]
     explained = any(record.deliveries or record.rows or record.many for record in records)
     return [replace(record, explained=explained) for record in records]
-
-
-def heartbeats(states: Sequence[WorkerState]) -> dict[str, Heartbeat]:
-    """Return worker heartbeats by the names that `outbox.telemetry.health` reports."""
-    return {f"worker-{number}": state.heartbeat for number, state in enumerate(states)}

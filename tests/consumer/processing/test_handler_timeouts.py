@@ -27,9 +27,9 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import OVERDUE, Processor
+from consumer.runtime.slots import allocate_slots
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
-from consumer.worker.shared_state import allocate_states
 from outbox.errors import HandlerTimeout
 from tests.support.invocation import (
     Account,
@@ -438,7 +438,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             )
 
         for last in (number // 3, 2 * number // 3, number):  # interrupt two runs
-            worker_pool = WorkerPool(consumer, settings, allocate_states(4))
+            worker_pool = WorkerPool(allocate_slots([consumer], 4), settings)
             thread = threading.Thread(target=worker_pool.run)
             thread.start()
             try:
