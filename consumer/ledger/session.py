@@ -13,6 +13,8 @@ from consumer.ledger.statements import Connection, execute
 
 #: The settings that handlers inherit from the application's engine.
 _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
+#: Identifies the running server and the database.
+_IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
 
 
 @contextmanager
@@ -58,13 +60,16 @@ def set_local(connection: Connection, **settings: str) -> None:
 
 def identify(connection: Connection) -> tuple[str, str]:
     """Return a value that identifies the running server and the database, and the connection's search path."""
-    query = """
-        SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database(),
-               current_setting('search_path')
-    """
     with connection.transaction():
-        [(identity, search_path)] = execute(connection, query)
+        [(identity, search_path)] = execute(connection, f"SELECT {_IDENTITY}, current_setting('search_path')")
     return identity, search_path
+
+
+def database_identity(cursor: Any) -> str:
+    """Return the first value of `identify` from any driver's DB-API cursor, and close the cursor."""
+    with closing(cursor):
+        cursor.execute(f"SELECT {_IDENTITY}")
+        return str(cursor.fetchone()[0])
 
 
 def is_changed(connection: Connection) -> bool:

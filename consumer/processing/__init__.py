@@ -18,6 +18,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `invocation`, `event_loop`, `timeouts`: one handler call, async handlers, and handler timeouts.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
 * `django_orm`: makes Django's ORM join the transaction.
+* `other_connections`, `flask_sessions`: report writes that are outside the transaction.
 * `guard`: keeps a handler inside the transaction.
 * `errors`, `outcomes`, `reporting`: classify a failure, choose between retry and dead letter, and log the result.
 """

@@ -151,7 +151,7 @@ class DjangoScope:
         def unavailable() -> NoReturn:
             raise DatabaseUnavailable(f"Django's database {alias!r} was unavailable when the consumer last checked")
 
-        wrapper = connections.create_connection(alias)
+        wrapper: Any = connections.create_connection(alias)
         wrapper.inc_thread_sharing()
         if config is None:
             wrapper.connect = unavailable

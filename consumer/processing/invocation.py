@@ -19,7 +19,9 @@ from consumer.handlers import Consumer, Execute, Registered
 from consumer.processing import sessions
 from consumer.processing.django_orm import Aliases, DjangoScope
 from consumer.processing.errors import brief
+from consumer.processing.flask_sessions import refuse_lost_work
 from consumer.processing.guard import Guard
+from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.pipeline import Statement
 from consumer.processing.text_statements import driver_sql
@@ -95,7 +97,9 @@ class Invocation:
         """
         handler, scoped = self._handler, self._handler.session.scoped
         self._overdue = overdue
-        with self._guard or nullcontext(), _Contained(), self._django or nullcontext():
+        others = OtherConnections(handler.function, events[0].type, self._connection)
+        lost_work = refuse_lost_work(others.uncommitted)
+        with self._guard or nullcontext(), _Contained(), self._django or nullcontext(), others, lost_work:
             if scoped or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
             with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():

@@ -1,0 +1,135 @@
+"""Observe a handler's writes on SQLAlchemy connections other than the event's, and warn when it commits one.
+
+A context variable attributes statements to the handler. It follows the handler into tasks and ``asyncio.to_thread``,
+and excludes the application's other threads. Writes are recognized by their text, because a query on the application's
+connection could abort its transaction. A function that writes when called by SELECT is therefore not noticed.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, Pool, event
+
+from consumer.ledger.session import database_identity
+from consumer.processing.errors import brief
+
+_log = logging.getLogger("consumer.process")
+
+_WRITE = re.compile(
+    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
+    r"(?:insert|update|delete|merge|truncate|call"
+    r"|with\b.*?[()]\s*(?:insert\s+into|update\s+\S+(?:\s+\S+){0,2}?\s+set|delete\s+from|merge\s+into))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+
+_current: ContextVar[OtherConnections | None] = ContextVar("other_connections", default=None)
+#: Handlers that have been reported, by name and event type.
+_reported: set[tuple[str, str]] = set()
+#: Whether two pools lead to the same database. URLs cannot be the keys, because connect_args override them.
+_same_database: WeakKeyDictionary[Pool, WeakKeyDictionary[Pool, bool]] = WeakKeyDictionary()
+
+
+class OtherConnections:
+    """The context of one handler call.
+
+    Attributes:
+        uncommitted: The other connections on which the handler has written in a transaction that is still open.
+    """
+
+    def __init__(self, function: Callable[..., object], event_type: str, own: Connection) -> None:
+        self._function, self._event_type, self._own = function, event_type, own
+        self.uncommitted: set[Connection] = set()
+        self._is_running = False
+
+    def __enter__(self) -> None:
+        self._is_running = True
+        self._token = _current.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self._is_running = False  # tasks that the handler started keep a copy of the context
+        _current.reset(self._token)
+
+    def _executing(self, connection: Connection, statement: str) -> None:
+        if connection is self._own or connection in self.uncommitted or not _WRITE.match(statement):
+            return
+        if getattr(connection.connection.dbapi_connection, "autocommit", False) is True:
+            self._committing(connection)
+            return
+        self.uncommitted.add(connection)
+        # On the instance: listeners on the Engine class would slow every statement in the process.
+        if not event.contains(connection, "commit", _on_commit):
+            event.listen(connection, "commit", _on_commit)
+            event.listen(connection, "rollback", _on_rollback)
+
+    def _committing(self, connection: Connection) -> None:
+        handler = _name(self._function), self._event_type
+        if handler in _reported or not _is_same_database(connection.engine, self._own.engine):
+            return
+        _reported.add(handler)
+        fix = "Use the session that the handler receives, and pass it to service functions"
+        if "flask_sqlalchemy" in sys.modules:
+            fix += "; for Flask-SQLAlchemy's db.session, call consumer.flask.init_app(consumer, app)"
+        _log.warning(
+            "handler %s of %r committed to the consumer's database on another connection. That write is outside the "
+            "event's transaction, so a retry repeats it. %s",
+            *handler, fix, extra={"action": "separate_commit"},
+        )  # fmt: skip
+
+
+def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
+    call, context = _current.get(), arguments[-1]
+    if call and call._is_running and context:
+        call._executing(context.root_connection, statement)
+
+
+def _on_commit(connection: Connection) -> None:
+    if (call := _current.get()) and call._is_running and connection in call.uncommitted:
+        call.uncommitted.discard(connection)
+        call._committing(connection)
+
+
+def _on_rollback(connection: Connection) -> None:
+    if call := _current.get():
+        call.uncommitted.discard(connection)
+
+
+def _name(function: Any) -> str:
+    function = getattr(function, "func", function)  # a partial
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{named.__module__}.{named.__qualname__}"
+
+
+def _is_same_database(theirs: Engine, ours: Engine) -> bool:
+    """Ask the servers, once per pair of engines, since host names and poolers may differ."""
+    if not theirs.dialect.name == ours.dialect.name == "postgresql":
+        return False
+    known = _same_database.setdefault(ours.pool, WeakKeyDictionary())
+    if theirs.pool not in known:
+        try:
+            known[theirs.pool] = _identity(theirs) == _identity(ours)
+        except Exception as error:  # any driver's; a diagnostic must not fail the handler
+            _log.debug("cannot identify the database %r: %s", theirs.url.database, brief(error))
+            known[theirs.pool] = False
+    return known[theirs.pool]
+
+
+def _identity(engine: Engine) -> str:
+    pool = engine.pool.recreate()  # the engine's own pool may be exhausted
+    try:
+        with closing(pool.connect()) as connection:
+            return database_identity(connection.cursor())
+    finally:
+        pool.dispose()
+
+
+# At import, because SQLAlchemy's listener lists must not change while workers execute statements.
+for _event in ("do_execute", "do_executemany", "do_execute_no_params"):
+    event.listen(Engine, _event, _on_execute)
