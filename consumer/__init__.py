@@ -11,10 +11,21 @@ from typing import TYPE_CHECKING
 from outbox.envelope import Envelope
 from outbox.errors import Reject
 
-__all__ = ["Consumer", "Envelope", "Execute", "Order", "Reject", "Retry", "first_time", "first_time_async"]
+__all__ = [
+    "Consumer",
+    "Envelope",
+    "Execute",
+    "FailureDetails",
+    "Order",
+    "Reject",
+    "Retry",
+    "RetryLater",
+    "first_time",
+    "first_time_async",
+]
 
 if TYPE_CHECKING:
-    from consumer.handlers import Consumer, Execute, Order, Retry
+    from consumer.handlers import Consumer, Execute, FailureDetails, Order, Retry, RetryLater
     from consumer.idempotency import first_time, first_time_async
 else:
 

@@ -2,12 +2,16 @@
 
 * `registry`: `Consumer` and its registered handlers.
 * `options`: `Order`, `Retry` and `Execute`.
+* `retry_later`: `RetryLater`.
+* `dead_callback`: the `on_dead` callback and its argument.
 * `signatures`: validation of handler signatures and annotations.
 * `payloads`, `pydantic_reader`: decoding of typed payloads.
 * `session_config`: the class and options of handlers' sessions.
 """
 
+from consumer.handlers.dead_callback import FailureDetails
 from consumer.handlers.options import Execute, Order, Retry
 from consumer.handlers.registry import Consumer, Handler, Registered
+from consumer.handlers.retry_later import RetryLater
 
-__all__ = ["Consumer", "Execute", "Handler", "Order", "Registered", "Retry"]
+__all__ = ["Consumer", "Execute", "FailureDetails", "Handler", "Order", "Registered", "Retry", "RetryLater"]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
+from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
@@ -16,6 +18,12 @@ from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
 F = TypeVar("F", bound=Handler)
+_Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
+
+_log = logging.getLogger("consumer.handlers")
+
+#: The type under which a catch-all handler is registered.
+_CATCH_ALL = "*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +70,7 @@ class Consumer:
 
     Attributes:
         topics: The topic names. Queues appear with their prefix (``queue/mail``).
+        dead_callback: The callback registered with `on_dead`, if any.
 
     Raises:
         SettingsError: The name, a topic, a queue or `start` is invalid, or both topics and queues are given.
@@ -108,6 +117,7 @@ class Consumer:
         self.session_config = SessionConfig.from_factory(session_factory)
         self._handlers: dict[str, Registered] = {}
         self._ignored: set[str] = set()
+        self.dead_callback: DeadCallback | None = None
 
     def on(
         self,
@@ -130,7 +140,7 @@ class Consumer:
         ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are dead-lettered immediately.
 
         Args:
-            type: The exact event type.
+            type: The exact event type, or ``"*"`` for every type that has no handler of its own and is not ignored.
             order: See `Order`.
             raw: Pass the psycopg connection instead of a SQLAlchemy Session.
             retry: Overrides the consumer's retry policy.
@@ -185,6 +195,36 @@ class Consumer:
         """
         return self._register("job", type, retry, timeout_seconds, raw=raw)
 
+    @overload
+    def on_dead(self, function: _Callback, /) -> _Callback: ...
+
+    @overload
+    def on_dead(self, /, *, raw: bool = False, timeout_seconds: float = 10.0) -> Callable[[_Callback], _Callback]: ...
+
+    def on_dead(self, function: Any = None, /, *, raw: bool = False, timeout_seconds: float = 10.0) -> Any:
+        """Register a callback that commits with each dead letter: ``callback(event, failure, session)``.
+
+        `failure` is a `FailureDetails`. The payload is never converted to a handler's type, which it may not match. The
+        session, `raw` and `timeout_seconds` are as for `on`. If the callback fails, its writes are rolled back and the
+        dead letter is kept. It is not called for undecodable entries.
+
+        Raises:
+            SettingsError: The consumer already has a callback, or the function or an argument is invalid.
+        """
+        self._check_timeout(timeout_seconds)  # without a limit, a hanging callback would hold up the dead letter
+
+        def register(function: _Callback) -> _Callback:
+            if self.dead_callback:
+                raise SettingsError(f"consumer {self.name}: already has an on_dead callback")
+            try:
+                callback = DeadCallback(function, self.session_config, raw=raw, timeout_seconds=timeout_seconds)
+            except SettingsError as error:
+                raise SettingsError(f"consumer {self.name}: the on_dead callback {error}") from None
+            self.dead_callback = callback
+            return function
+
+        return register if function is None else register(function)
+
     def _register(
         self,
         method: str,
@@ -205,13 +245,10 @@ class Consumer:
             raise SettingsError(
                 f"consumer {self.name}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
             )
-        if timeout_seconds is not None and not (
-            isinstance(timeout_seconds, int | float) and 0 < timeout_seconds <= DAY_SECONDS
-        ):
-            raise SettingsError(
-                f"consumer {self.name}: timeout_seconds must be more than 0 and at most a day (86,400), is "
-                f"{timeout_seconds!r}"
-            )
+        if timeout_seconds is not None:
+            self._check_timeout(timeout_seconds)
+        if type != _CATCH_ALL:
+            self._warn_of_pattern(type)
         retry = self._check_retry(retry) or self.retry
 
         def register(function: F) -> F:
@@ -233,6 +270,21 @@ class Consumer:
 
         return register
 
+    def _check_timeout(self, seconds: object) -> None:
+        if not (isinstance(seconds, int | float) and 0 < seconds <= DAY_SECONDS):
+            raise SettingsError(
+                f"consumer {self.name}: timeout_seconds must be more than 0 and at most a day (86,400), is {seconds!r}"
+            )
+
+    def _warn_of_pattern(self, type: str) -> None:
+        """Warn instead of raising, because an asterisk is valid in an event type."""
+        if "*" in type:
+            _log.warning(
+                "consumer %s: %r is not a pattern and matches only events of exactly that type. Name each type, or "
+                'register a handler for "*", which receives all other types',
+                self.name, type, extra={"action": "type_pattern"},
+            )  # fmt: skip
+
     def _check_retry(self, retry: Retry | None) -> Retry | None:
         if retry is not None and not isinstance(retry, Retry):
             raise SettingsError(f"consumer {self.name}: retry must be a Retry, got {retry!r}")
@@ -250,12 +302,22 @@ class Consumer:
             self._check_type(type)
             if type in self._handlers:
                 raise SettingsError(f"consumer {self.name}: {type!r} already has a handler")
+            self._warn_of_pattern(type)
             self._ignored.add(type)
 
     @property
     def longest_timeout_seconds(self) -> float:
-        """The longest handler timeout, or 0 if none is set."""
-        return max((handler.timeout_seconds or 0.0 for handler in self._handlers.values()), default=0.0)
+        """The longest timeout of a handler or the `on_dead` callback, or 0 if none is set."""
+        return max((function.timeout_seconds or 0.0 for function in self._functions), default=0.0)
+
+    @property
+    def _functions(self) -> list[Registered | DeadCallback]:
+        return [*self._handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
+
+    @property
+    def has_catch_all(self) -> bool:
+        """Whether a handler is registered for ``"*"``."""
+        return _CATCH_ALL in self._handlers
 
     @property
     def types(self) -> list[str]:
@@ -264,12 +326,12 @@ class Consumer:
 
     @property
     def asynchronous(self) -> bool:
-        """Whether any handler is async."""
-        return any(handler.asynchronous for handler in self._handlers.values())
+        """Whether any handler, or the `on_dead` callback, is async."""
+        return any(function.asynchronous for function in self._functions)
 
     def handler(self, type: str) -> Registered | None:
-        """The handler of a type, or None."""
-        return self._handlers.get(type)
+        """The handler of a type, which may be the catch-all handler, or None."""
+        return self._handlers.get(type) or (None if type in self._ignored else self._handlers.get(_CATCH_ALL))
 
     def ignores(self, type: str) -> bool:
         """Whether events of the type are to be acknowledged without doing anything."""

@@ -8,11 +8,12 @@ Invariants:
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from consumer.ledger.entries import entry_id, flatten_fields, size
-from consumer.ledger.retries import LeasedRetry
+from consumer.ledger.retries import LeasedRetry, ScheduledRetry
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
@@ -30,6 +31,8 @@ _TRUNCATED_FIELDS = 512
 MAX_EVENT_BYTES = 256 << 20
 #: The reason for a finished job that a restored database has no record of.
 RESTORED = "restored"
+#: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`.
+_PENDING_KEYS = ("reason", "error", "attempts", "error_class", "causes", "traceback", "payload_dropped")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,7 @@ class DeadLetter:
     error_class: str | None = None
     causes: list[str] | None = None
     traceback: str | None = None
+    payload_dropped: bool = False
 
     def parts(self) -> list[bytes]:
         """Return alternating names and values; if `cut`, only a prefix of each of the first 512 fields."""
@@ -56,7 +60,27 @@ class DeadLetter:
     @property
     def cut(self) -> bool:
         """Whether the fields are stored truncated."""
-        return size(self.delivery) > (MAX_EVENT_BYTES if self.event else TRUNCATED_BYTES)
+        return self.payload_dropped or size(self.delivery) > (MAX_EVENT_BYTES if self.event else TRUNCATED_BYTES)
+
+
+def pending_retry(letter: DeadLetter) -> ScheduledRetry:
+    """Return the ``message_failures`` row that holds a dead letter until its `on_dead` callback has run."""
+    delivery, event = letter.delivery, letter.event
+    if letter.cut:  # too large for the row, and a truncated payload could not be decoded
+        delivery = replace(delivery, fields={**delivery.fields, b"data": b"null"})
+        letter = replace(letter, payload_dropped=True)
+    return ScheduledRetry(
+        delivery, event, "failed", 0.0, letter.attempts, error_class=letter.error_class, error=letter.error,
+        dead_letter=json.dumps({key: getattr(letter, key) for key in _PENDING_KEYS}),
+    )  # fmt: skip
+
+
+def pending_letter(row: LeasedRetry, event: Envelope | None) -> DeadLetter | None:
+    """Return the dead letter that `pending_retry` stored in a row, if any."""
+    if row.dead_letter is None:
+        return None
+    stored = json.loads(row.dead_letter)
+    return DeadLetter(row, event, **{key: stored[key] for key in _PENDING_KEYS})
 
 
 class DeadLetters(ConsumerQueries):

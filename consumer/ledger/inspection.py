@@ -14,6 +14,7 @@ from psycopg.rows import tuple_row
 
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
+from consumer.ledger.retries import POSTPONED
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary, GapSummary
 
@@ -98,7 +99,7 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
                count(*) FILTER (WHERE state = 'dead' AND since > now() - make_interval(secs => %(recent)s))
         FROM ((
             SELECT stream, first_failed_at AS since,
-                   CASE WHEN reason <> 'failed' THEN 'parked'
+                   CASE WHEN reason <> 'failed' THEN 'parked' WHEN error_class = %(postponed)s THEN 'postponed'
                         WHEN tries > 0 OR attempts > 0 THEN 'retrying' ELSE 'requeued' END AS state,
                    CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause
             FROM {waiting} WHERE consumer = %(consumer)s ORDER BY next_attempt_at LIMIT %(rows)s
@@ -108,7 +109,7 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
         )) AS failures
         GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3
     """).format(waiting=sql.Identifier(schema, "message_failures"), dead=sql.Identifier(schema, "dead_letters"))
-    parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS}
+    parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS, "postponed": POSTPONED}
     # A handler may have set a row factory. Not prepared: a plan cached while the tables were empty would scan them.
     with Cursor(connection, row_factory=tuple_row) as cursor:
         return [FailureSummary(*row) for row in cursor.execute(query, parameters, prepare=False)]

@@ -31,6 +31,8 @@ from outbox.transport import Delivery, topic_of
 
 #: Approximate limit on the uncompressed size of the events in one lease. At least one event is leased.
 LEASED_BYTES = 16 << 20
+#: The ``error_class`` of an event that its handler postponed.
+POSTPONED = "RetryLater"
 _NO_LEASE = uuid.UUID(int=0)
 
 
@@ -48,6 +50,7 @@ class LeasedRetry(Delivery):
         expired: Its parking deadline has passed.
         past_gap: It may be applied even if earlier versions are missing.
         first_failed_at: When it first failed or was parked.
+        dead_letter: Set if the event is dead and only awaits the `on_dead` callback.
     """
 
     id: int = 0
@@ -59,6 +62,7 @@ class LeasedRetry(Delivery):
     expired: bool = False
     past_gap: bool = False
     first_failed_at: datetime | None = None
+    dead_letter: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +76,7 @@ class ScheduledRetry:
         seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
         attempts, tries, starts: The new counter values.
         error_class, error, causes, traceback: The handler's exception.
+        dead_letter: See `LeasedRetry`.
     """
 
     delivery: Delivery
@@ -85,6 +90,7 @@ class ScheduledRetry:
     error: str | None = None
     causes: list[str] | None = None
     traceback: str | None = None
+    dead_letter: str | None = None
 
 
 class Retries(ConsumerQueries):
@@ -127,7 +133,7 @@ class Retries(ConsumerQueries):
                 RETURNING f.*, sized.next_attempt_at AS was_due_at
             )
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
-                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at
+                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM leased ORDER BY was_due_at, id
         """
         token = uuid.uuid4()
@@ -145,7 +151,7 @@ class Retries(ConsumerQueries):
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
         statement = """
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
-                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at
+                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM {message_failures} WHERE consumer = %s AND next_attempt_at > now() AND lease = %s ORDER BY id
         """
         return [_leased(row, token) for row in self._run(connection, statement, (self.consumer, token), binary=True)]
@@ -166,13 +172,14 @@ class Retries(ConsumerQueries):
         insert = """
             INSERT INTO {message_failures} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,
-                reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback)
+                reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback,
+                dead_letter)
             SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
                    %(version)s::bigint, %(fields)s::bytea[], %(reason)s,
                    clock_timestamp() + make_interval(secs => %(seconds)s),
                    CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
                    %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s,
-                   %(causes)s::text[], %(traceback)s
+                   %(causes)s::text[], %(traceback)s, %(dead_letter)s
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
         update = """
@@ -187,7 +194,7 @@ class Retries(ConsumerQueries):
                 reason = %(reason)s, lease = NULL, attempts = %(attempts)s, tries = %(tries)s, starts = %(starts)s,
                 event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
                     SELECT FROM {message_failures} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
-                type = %(type)s, key = %(key)s, version = %(version)s,
+                type = %(type)s, key = %(key)s, version = %(version)s, dead_letter = %(dead_letter)s,
                 error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
                 causes = coalesce(%(causes)s::text[], causes), traceback = coalesce(%(traceback)s, traceback),
                 last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END
@@ -213,6 +220,7 @@ class Retries(ConsumerQueries):
                 "error": retry.error,
                 "causes": retry.causes,
                 "traceback": retry.traceback,
+                "dead_letter": retry.dead_letter,
             }
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id})
@@ -268,17 +276,23 @@ class Retries(ConsumerQueries):
             ([e.topic for e in ordered], [e.key for e in ordered], [reached[e] for e in ordered], self.consumer, limit),
         )
 
-    def wake_types(self, connection: Connection, types: Sequence[str], limit: int) -> int:
-        """Make up to `limit` events due that were parked for a handler of these types. Scans message_failures_type."""
-        statement = """
-            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id IN (
-                SELECT id FROM {message_failures}
-                WHERE consumer = %s AND reason = 'no_handler' AND type = ANY (%s::text[]) AND lease IS NULL
-                    AND next_attempt_at > now()
-                LIMIT %s FOR UPDATE SKIP LOCKED
-            )
+    def wake_types(self, connection: Connection, types: Sequence[str] | None, limit: int) -> int:
+        """Make up to `limit` events due that were parked for a handler. Scans message_failures_type.
+
+        Args:
+            types: Only these types. None means all.
         """
-        return self._run(connection, statement, (self.consumer, list(types), limit)).rowcount
+        of_types = "" if types is None else "AND type = ANY (%(types)s::text[])"
+        statement = f"""
+            UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id IN (
+                SELECT id FROM {{message_failures}}
+                WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} AND lease IS NULL
+                    AND next_attempt_at > now()
+                LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+            )
+        """  # noqa: S608 - only a constant fragment is interpolated
+        parameters = {"consumer": self.consumer, "types": list(types or ()), "limit": limit}
+        return self._run(connection, statement, parameters).rowcount
 
     def count(self, connection: Connection, limit: int) -> int:
         """Count this consumer's scheduled retries, up to `limit`. Can use message_failures_failed."""
@@ -292,7 +306,7 @@ class Retries(ConsumerQueries):
 
 
 def _leased(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
-    stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first = row
+    stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first, dead_letter = row
     fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
     return LeasedRetry(
         stream,
@@ -308,4 +322,5 @@ def _leased(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
         expired,
         past_gap,
         first,
+        dead_letter,
     )

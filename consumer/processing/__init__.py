@@ -15,6 +15,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `runner`: runs the units and recovers from failed transactions.
 * `transactions`, `pipeline`: the group's transactions, and several statements per round trip.
 * `bookkeeping`: writes ledger rows, versions, retries and dead letters.
+* `on_dead`: commits a dead letter together with the consumer's callback.
 * `invocation`, `event_loop`, `timeouts`: one handler call, async handlers, and handler timeouts.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
 * `django_orm`: makes Django's ORM join the transaction.

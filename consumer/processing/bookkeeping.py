@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import ClaimResult, Connection, Entity, Ledger
+from consumer.processing.on_dead import resolve_dead_letters
 from consumer.processing.outcomes import (
     APPLIED,
     DEAD,
@@ -73,6 +74,7 @@ class Bookkeeper:
         outcomes.update((item, self._decide(item)) for item in claimed)
         if unit[0].entity and unit[0].is_runnable and claimed:
             outcomes |= self._advance_versions(raw, claimed)
+        outcomes |= resolve_dead_letters(self._consumer, outcomes)
         self._store(
             raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
         )

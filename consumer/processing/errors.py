@@ -11,6 +11,7 @@ from typing import Final
 import psycopg
 import sqlalchemy
 
+from consumer.handlers.retry_later import requested_delay
 from outbox.errors import DatabaseUnavailable
 from outbox.retry import is_database_unavailable
 from outbox.text.exceptions import SafeError, storable
@@ -107,6 +108,11 @@ def class_name(error: BaseException) -> str:
 def brief(error: BaseException) -> str:
     """Describe the error in one line, without passwords, row values or statement parameters."""
     return SafeError(error).summary()
+
+
+def for_span(error: BaseException) -> str | None:
+    """Describe the error for a tracing span. Return None for `RetryLater`, which is not a failure."""
+    return brief(error) if requested_delay(error) is None else None
 
 
 def location(error: BaseException, module: str) -> str:

@@ -8,7 +8,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from consumer.handlers import Consumer, Order, Registered, Retry
+from consumer.handlers.dead_callback import DeadCallback
+from consumer.handlers.retry_later import requested_delay
 from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
+from consumer.ledger.dead_letters import pending_letter
+from consumer.ledger.retries import POSTPONED
 from consumer.processing.errors import class_name, location
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
@@ -16,6 +20,10 @@ from outbox.text.exceptions import SafeError, storable
 from outbox.text.redaction import redact
 from outbox.transport import Delivery, Settled
 
+#: Starts of an `on_dead` callback that end in a crash or a transient error, after which it is given up.
+MAX_CALLBACK_STARTS: Final = 3
+#: Minimum delay of `RetryLater`, so that ``Retry-After: 0`` does not cause a busy loop.
+_MIN_DELAY_SECONDS = 0.1
 _MAX_ERROR_CHARACTERS = 1000
 _VERSIONED = (Order.LATEST, Order.NEXT)
 _EXPIRED = {
@@ -56,6 +64,10 @@ class ProcessingLimits:
     gap_seconds: float = 3600.0
 
 
+class ProcessDied(Exception):
+    """The process died while handling the event."""
+
+
 class Cause(enum.Enum):
     """The cause of a failure, which decides the limit that it counts against."""
 
@@ -75,6 +87,11 @@ class Failure:
 
     error: BaseException
     cause: Cause
+
+    @property
+    def requested_delay(self) -> float | None:
+        """The seconds that the handler asked to wait with `RetryLater`. If set, `cause` is irrelevant."""
+        return requested_delay(self.error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +113,8 @@ class Item:
         event: None if the delivery cannot be decoded.
         outcome: None until it is decided and, if it needs a transaction, committed.
         invalid: Set if the event is dead-lettered without calling its handler.
-        failure: Set once the handler has failed. The item's next transaction records the failure.
+        on_dead: The callback to run with the dead letter; see `consumer.processing.on_dead`.
+        failure: Set once the handler or callback has failed. The item's next transaction records the failure.
         next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
         reverted: The barrier once found its ledger row missing.
@@ -120,6 +138,7 @@ class Item:
     in_doubt: Outcome | None = None
     reruns: int = 0
     reconnected: bool = False
+    on_dead: DeadCallback | None = None
     leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -136,6 +155,11 @@ class Item:
             stored = self.ledger_outcome
             return Settled("waiting" if stored == "waiting" else JOB_STATUS.get(stored, "completed"))
         return Settled("completed", self.result.json, self.result.note)
+
+    @property
+    def pending_dead_letter(self) -> DeadLetter | None:
+        """The dead letter that an earlier transaction decided on, if it still awaits the `on_dead` callback."""
+        return pending_letter(self.leased_retry, self.event) if self.leased_retry else None
 
     @property
     def is_single(self) -> bool:
@@ -178,6 +202,12 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
         return _invalid(item, "undecodable", str(error))
     handler = item.handler = consumer.handler(event.type)
     crashes = (delivery.starts if isinstance(delivery, LeasedRetry) else delivery.count) - 1
+    if letter := item.pending_dead_letter:
+        item.invalid = item.dead_letter = letter
+        item.on_dead = consumer.dead_callback
+        if crashes >= MAX_CALLBACK_STARTS:
+            item.failure = Failure(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
+        return item
     if crashes >= limits.max_deliveries:
         text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
         return _invalid(item, "process_died", text, crashes)
@@ -210,6 +240,8 @@ def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -
 
 def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
     """Apply the retry policy to a failure, and set the row to store on the item."""
+    if (delay := failure.requested_delay) is not None and size(item.delivery) <= MAX_EVENT_BYTES:
+        return _postpone(item, max(delay, _MIN_DELAY_SECONDS))
     row, counted = item.leased_retry, failure.cause is Cause.EVENT
     attempts = (row.attempts if row else 0) + counted
     tries = (row.tries if row else 0) + 1
@@ -233,6 +265,16 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
         return RETRY
     item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
     return DEAD
+
+
+def _postpone(item: Item, seconds: float) -> Outcome:
+    """Schedule a retry that changes neither the attempts nor the backoff, and replaces any stored error."""
+    attempts, tries = (row.attempts, row.tries) if (row := item.leased_retry) else (0, 0)
+    text = f"the handler postponed the event by {seconds:g} s"
+    item.next_retry = ScheduledRetry(
+        item.delivery, item.event, "failed", seconds, attempts, tries, 0, POSTPONED, text, [], ""
+    )
+    return RETRY
 
 
 def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:

@@ -9,22 +9,25 @@ from consumer.ledger import Entity
 from consumer.processing.outcomes import Item
 
 Unit = list[Item]
+_BatchId = tuple[int, str]
 
 
 def plan(items: Sequence[Item]) -> Iterator[Unit]:
     """Yield the units in execution order.
 
-    Each event is its own unit, in stream order, except that the events of an `on_batch` type accumulate. Such a batch
-    runs at the end, or just before an event of another type that has one of its keys, so every key keeps its order.
+    Each event is its own unit, in stream order, except that the events of an `on_batch` handler accumulate. A batch
+    runs at the end, or just before another event that has one of its keys, so every key keeps its order.
     """
-    batches: dict[str, Unit] = {}
-    batch_of_key: dict[str, str] = {}
+    batches: dict[_BatchId, Unit] = {}
+    batch_of_key: dict[str, _BatchId] = {}
     for item in _leased_in_version_order(items):
         event = item.event
         if event is None or not item.is_runnable:
             yield [item]
             continue
-        if event.key is not None and batch_of_key.get(event.key, event.type) != event.type:
+        # Versions are compared per type, so an ordered catch-all handler gets one type at a time.
+        batch_id = id(item.handler), event.type if item.entity else ""
+        if event.key is not None and batch_of_key.get(event.key, batch_id) != batch_id:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:
                 batch_of_key.pop(_key(member), None)
@@ -32,9 +35,9 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
         if item.is_single:
             yield [item]
         else:
-            batches.setdefault(event.type, []).append(item)
+            batches.setdefault(batch_id, []).append(item)
             if event.key is not None:
-                batch_of_key[event.key] = event.type
+                batch_of_key[event.key] = batch_id
     for batch in batches.values():
         yield _sorted_batch(batch)
 

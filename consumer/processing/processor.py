@@ -18,7 +18,7 @@ from consumer.ledger.inspection import summarize_failures
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
-from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessingLimits, decode
+from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessDied, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions, connect, driver_connection
@@ -35,10 +35,6 @@ OVERDUE: Final = 70
 _EXIT_SECONDS = 10.0
 #: Parked events made due at a time once their type has a handler.
 _WAKE_LIMIT = 1000
-
-
-class ProcessDied(Exception):
-    """The process died while handling the event."""
 
 
 class Processor:
@@ -147,7 +143,8 @@ class Processor:
     def wake(self) -> None:
         """Make parked events due if their type now has a handler."""
         with self.autocommit() as raw:
-            self._ledger.retries.wake_types(raw, self._consumer.types, _WAKE_LIMIT)
+            types = None if self._consumer.has_catch_all else self._consumer.types
+            self._ledger.retries.wake_types(raw, types, _WAKE_LIMIT)
 
     def count_failures(self, seconds: float, max_dead: int, max_retries: int) -> tuple[int, int]:
         """Count the dead letters of the last `seconds` and the scheduled retries, each up to its limit."""

@@ -42,8 +42,13 @@ class Reporter:
 
     def committed(self, items: Iterable[Item]) -> None:
         for item in items:
-            if item.outcome is DEAD and item.dead_letter:
+            if item.pending_dead_letter:  # logged when it was decided
+                if item.failure and item.outcome in (DEAD, RETRY):
+                    self._callback_failed(item, item.failure)
+            elif item.dead_letter and (item.outcome is DEAD or _awaits_callback(item)):
                 self._dead_letter(item, item.dead_letter)
+            elif item.failure and item.failure.requested_delay is not None:
+                _log_event(logging.DEBUG, "retry_later", "the handler postponed %s", item)
             elif item.outcome is RETRY and item.next_retry and item.failure:
                 self._retry(item, item.next_retry, item.failure)
             elif item.outcome is PARKED and item.event and item.handler is None:
@@ -96,6 +101,11 @@ class Reporter:
     def overdue(self, item: Item, exit_code: int) -> None:
         text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; exiting with code {exit_code}"
         _log_event(logging.CRITICAL, "handler_overdue", text, item)
+
+    def _callback_failed(self, item: Item, failure: Failure) -> None:
+        result = "the dead letter is kept without its writes" if item.outcome is DEAD else "it is retried"
+        text = f"the on_dead callback of %s failed, and {result}"
+        _log_event(logging.ERROR, "on_dead_failed", text, item, failure.error)
 
     def _retry(self, item: Item, retry: ScheduledRetry, failure: Failure) -> None:
         event, counted = item.event, "not counted"
@@ -151,6 +161,10 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
         extra={"action": action, "event_id": event and str(event.id)},
         exc_info=None if error is None else SafeError(error).exception(),
     )  # fmt: skip
+
+
+def _awaits_callback(item: Item) -> bool:
+    return item.outcome is RETRY and item.next_retry is not None and item.next_retry.dead_letter is not None
 
 
 def _kind(item: Item, failure: Failure) -> RepeatKey:

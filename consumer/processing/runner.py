@@ -19,10 +19,12 @@ from functools import partial
 import psycopg
 
 from consumer.handlers import Consumer
+from consumer.handlers.retry_later import requested_delay
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.invocation import Invocation
-from consumer.processing.outcomes import APPLIED, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
+from consumer.processing.on_dead import bound_callback
+from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
 from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
@@ -125,12 +127,14 @@ class Runner:
         try:
             claim = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, claim)
-            running = [item for item, outcome in outcomes.items() if outcome is APPLIED]
+            callback = bound_callback(unit[0]) if outcomes[unit[0]] is DEAD else None
+            running = [item for item, outcome in outcomes.items() if outcome is APPLIED or callback]
             if not running:
                 self._commit(outcomes, None)
                 return []
-            assert unit[0].handler is not None
-            invocation = transactions.invocation(unit[0].handler)
+            handler = callback or unit[0].handler
+            assert handler is not None
+            invocation = transactions.invocation(handler)
         except (DatabaseUnavailable, SettingsError):
             raise
         except Exception as error:
@@ -158,7 +162,7 @@ class Runner:
         events = [item.event for item in items if item.event]
         for item in items:
             item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
-        with HandlerSpan(self._consumer.name, events, errors.brief) if self._is_traced else nullcontext():
+        with HandlerSpan(self._consumer.name, events, errors.for_span) if self._is_traced else nullcontext():
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
@@ -244,6 +248,11 @@ class Runner:
 
     def _after_handler_error(self, unit: Unit, running: Unit, error: Exception) -> list[Unit]:
         transactions, item = self._transactions, running[0]
+        if requested_delay(error) is not None and not item.on_dead:
+            # The whole unit: splitting it, or running its superseded versions, would call the service again.
+            for member in unit:
+                member.failure = Failure(error, Cause.TRANSIENT)
+            return [unit]
         lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
         if _take_rerun(item, error):
             return [unit]
@@ -255,8 +264,8 @@ class Runner:
             return [unit]
         if len(running) > 1:
             return _halves(unit)
-        assert item.handler is not None
-        transient = isinstance(error, item.handler.retry.retry_on) or errors.is_transient(error)
+        retry_on = item.handler.retry.retry_on if item.handler and not item.on_dead else ()
+        transient = isinstance(error, retry_on) or errors.is_transient(error)
         item.failure = Failure(error, Cause.CONNECTION if lost else Cause.TRANSIENT if transient else Cause.EVENT)
         others = [other for other in unit if other is not item]
         return [[item], others] if others else [[item]]

@@ -90,7 +90,7 @@ class Transactions:
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
             reply = error or results[-1]
-        elif not any(item.is_runnable for item in unit):  # only handlers need the application's isolation level
+        elif not any(item.is_runnable or item.on_dead for item in unit):  # only these need the application's isolation
             _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
             if error:
                 raise error

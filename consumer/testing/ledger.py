@@ -62,7 +62,7 @@ class MemoryRetries:
             self.scheduled[row_id] = retry
             self.rows[row_id] = LeasedRetry(
                 delivery.stream, delivery.receipt, delivery.fields, id=row_id, reason=retry.reason,
-                attempts=retry.attempts, tries=retry.tries, starts=retry.starts,
+                attempts=retry.attempts, tries=retry.tries, starts=retry.starts, dead_letter=retry.dead_letter,
             )  # fmt: skip
 
     def delete(self, _: object, rows: Iterable[LeasedRetry]) -> None:

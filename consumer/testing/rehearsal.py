@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
+from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.invocation import check_thread
 from consumer.processing.outcomes import Outcome, ProcessingLimits
@@ -74,9 +76,10 @@ class Rehearsal:
             self._process(left[:size])
             left = left[size:]
             self._run_waiting([], tried)
-        for number, wait in self._ledger.retries.scheduled.items():
+        for wait in self._ledger.retries.scheduled.values():
             assert wait.event is not None
-            result.waiting.append(Unfinished(wait.event, self._ledger.retries.rows[number].reason, wait.error))
+            is_postponed = wait.error_class == POSTPONED
+            result.waiting.append(Unfinished(wait.event, "postponed" if is_postponed else wait.reason, wait.error))
         if strict:
             raise_failures(result)
         return result
@@ -94,9 +97,9 @@ class Rehearsal:
             for row in self._ledger.retries.rows.values():
                 event = self._ledger.retries.scheduled[row.id].event
                 handler = event and self._consumer.handler(event.type)
-                if row.reason == "failed" and handler and tried[row.id] < handler.retry.attempts:
+                if row.dead_letter or (row.reason == "failed" and handler and tried[row.id] < handler.retry.attempts):
                     due.add(row.id)
-            rows = [row for row in self._ledger.retries.rows.values() if row.id in due]
+            rows = [replace(row, starts=row.starts + 1) for row in self._ledger.retries.rows.values() if row.id in due]
             if not rows:
                 return
             tried.update(row.id for row in rows)

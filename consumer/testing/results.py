@@ -33,7 +33,7 @@ class Unfinished:
 
     Attributes:
         reason: As in ``dead_letters`` (``rejected``, ``attempts``, ``no_key``, …) or ``message_failures`` (``failed``,
-            ``no_handler``, ``gap``).
+            ``no_handler``, ``gap``), or ``postponed`` after `RetryLater`.
         error: The error message.
     """
 
@@ -49,12 +49,13 @@ class Result:
     Attributes:
         seed: The random seed of the delivery order.
         deliveries: Deliveries and retries, counted by outcome.
-        failures: Every handler failure.
+        failures: Every failure of a handler or the `on_dead` callback.
         dead: Dead-lettered events.
         waiting: Events still waiting for a handler, an earlier version or a retry.
         recorded: Events that handlers recorded with `outbox.record` through SQLAlchemy, in committed transactions. Jobs
             appear as `outbox.Job`.
         returned: Job results by job ID.
+        postponed: The event and the delay in seconds of every `RetryLater`. The retries do not wait.
     """
 
     seed: int
@@ -64,6 +65,7 @@ class Result:
     waiting: list[Unfinished] = field(default_factory=list)
     recorded: list[Event] = field(default_factory=list)
     returned: dict[uuid.UUID, Any] = field(default_factory=dict)
+    postponed: list[tuple[Envelope, float]] = field(default_factory=list)
     _ended: dict[uuid.UUID, str] = field(default_factory=dict)
 
     @property
@@ -96,7 +98,9 @@ class ResultReporter(Reporter):
         for item in items:
             assert item.event is not None
             self.result.note(item.event, str(item.outcome))
-            if item.failure:
+            if item.failure and not item.on_dead and (delay := item.failure.requested_delay) is not None:
+                self.result.postponed.append((item.event, delay))
+            elif item.failure:
                 tries = item.leased_retry.tries if item.leased_retry else 0
                 self.result.failures.append(Failed(item.event, item.failure.error, tries + 1))
             if item.outcome is Outcome.APPLIED and item.result.json:
@@ -113,6 +117,8 @@ def raise_failures(result: Result) -> None:
         raise failure.error
     for some, what in ((result.dead, "was dead-lettered"), (result.waiting, "waits")):
         for each in some:
-            if each.reason != "gap" and result.outcome(each.event):  # skip events left from earlier calls
+            if each.reason not in ("gap", "postponed") and result.outcome(
+                each.event
+            ):  # skip events left from earlier calls
                 error = f" ({each.error})" if each.error else ""
                 raise AssertionError(f"{each.event.type} {each.event.id} {what}: {each.reason}{error}; {hint}")

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Literal
 
 from consumer.ledger import Connection, DeadLetter, Ledger
-from consumer.ledger.dead_letters import RESTORED
+from consumer.ledger.dead_letters import RESTORED, pending_retry
 from consumer.ledger.gaps import Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
@@ -118,8 +118,14 @@ class Backfiller:
         letters = {job_id: letter for job_id, letter in letters.items() if job_id in missing}
         with isolation.transaction(connection):
             claimed = self._ledger.processed.claim(connection, letters) if letters else set()
-            self._ledger.processed.mark(connection, claimed, "dead")
-            self._ledger.dead_letters.insert(connection, [letters[i] for i in letters if i in claimed])
+            # The on_dead callback needs a handler's transaction, so a worker stores those dead letters later.
+            pending = [i for i in letters if i in claimed and letters[i].event and self._consumer.dead_callback]
+            dead = [i for i in letters if i in claimed and i not in pending]
+            self._ledger.processed.mark(connection, dead, "dead")
+            self._ledger.dead_letters.insert(connection, [letters[i] for i in dead])
+            if pending:
+                self._ledger.processed.mark(connection, pending, "waiting")
+                self._ledger.retries.schedule(connection, [pending_retry(letters[i]) for i in pending])
         if claimed:
             _log.error(
                 "%d finished jobs of %s are missing from the restored database and were dead-lettered (%s). "

@@ -92,10 +92,11 @@ class HandlerSpan:
     A class, because `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
 
     Args:
-        describe_error: Formats an error for the span as its class, a colon and a message.
+        describe_error: Formats an error for the span as its class, a colon and a message. If it returns None, the
+            span is not marked as failed.
     """
 
-    def __init__(self, consumer: str, events: Sequence[Envelope], describe_error: Callable[[Any], str]) -> None:
+    def __init__(self, consumer: str, events: Sequence[Envelope], describe_error: Callable[[Any], str | None]) -> None:
         self._consumer, self._events, self._describe_error = consumer, events, describe_error
         self._span: Span | None = None
         self._detach: Callable[[], None] = lambda: None
@@ -115,8 +116,9 @@ class HandlerSpan:
             self._detach = partial(context.detach, context.attach(set_span_in_context(self._span)))
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if error is not None:
-            _mark_failed(self._span, partial(self._describe_error, error))
+        with _suppress_errors():
+            if error is not None and (description := self._describe_error(error)) is not None:
+                _mark_failed(self._span, lambda: description)
         with _suppress_errors():
             self._detach()
             if self._span is not None:

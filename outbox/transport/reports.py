@@ -33,7 +33,8 @@ class FailureSummary:
     """A consumer's unapplied events that share a stream, state and cause.
 
     Attributes:
-        state: ``retrying``; ``requeued`` and not attempted yet; ``parked`` for a handler or version; or ``dead``.
+        state: ``retrying``; ``requeued`` and not attempted yet; ``postponed`` by its handler; ``parked`` for a handler
+            or version; or ``dead``.
         cause: The exception class, or the reason code if there was no exception.
         count: A lower bound if the consumer has `SUMMARY_ROWS` waiting events or dead letters.
         oldest_seconds: Time since the earliest first failure or, for dead letters, the earliest dead-lettering.
@@ -41,7 +42,7 @@ class FailureSummary:
     """
 
     stream: str
-    state: Literal["retrying", "requeued", "parked", "dead"]
+    state: Literal["retrying", "requeued", "postponed", "parked", "dead"]
     cause: str
     count: int
     oldest_seconds: float

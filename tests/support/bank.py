@@ -91,6 +91,11 @@ class Bank(ExitStack):
             consumer.on(f"type{number}", raw=raw, timeout_seconds=timeout_seconds)(handler)
         return Processor(consumer, self.engine()).process([delivery(f"type{n}", n) for n in range(len(handlers))])
 
+    def retry(self, processor: Processor) -> list[Outcome | None]:
+        """Make every waiting event due, and process one lease."""
+        self.connection.execute("UPDATE message_failures SET next_attempt_at = now()")
+        return processor.process(processor.due(60, 500)[0])
+
     def rows(self, query: str) -> list[tuple[Any, ...]]:
         return self.connection.execute(query).fetchall()
 

@@ -1,0 +1,56 @@
+"""The `on_dead` callback and its argument."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from consumer.handlers.session_config import SessionConfig
+from consumer.handlers.signatures import is_asynchronous, session_annotation
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+
+@dataclass(frozen=True, slots=True)
+class FailureDetails:
+    """Why an event is dead-lettered, as stored in ``dead_letters``.
+
+    Attributes:
+        reason: The reason code, such as ``attempts``, ``rejected`` or ``payload``.
+        error: The error message.
+        error_class: The name of the exception's class, if the handler raised one.
+        attempts: The number of attempts.
+    """
+
+    reason: str
+    error: str
+    error_class: str | None = None
+    attempts: int = 1
+
+
+class DeadCallback:
+    """A function registered with `Consumer.on_dead`, and its options.
+
+    Raises:
+        SettingsError: The function does not take three arguments, is a generator, or is async with `raw`.
+    """
+
+    def __init__(
+        self, function: Callable[..., object], session: SessionConfig, *, raw: bool, timeout_seconds: float
+    ) -> None:
+        try:
+            with suppress(ValueError, NameError):  # a builtin, or an annotation that only type checkers can resolve
+                inspect.signature(function).bind(None, None, None)
+        except TypeError as error:
+            raise SettingsError(f"must take three positional arguments, (event, failure, session): {error}") from None
+        self._function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
+        self.asynchronous = is_asynchronous(function, raw)
+        self.session = session.with_class(session_annotation(partial(function, None)))
+
+    def bind(self, failure: FailureDetails) -> Callable[[Envelope, Any], object]:
+        """Return the callback with the arguments of a handler."""
+        return lambda event, session: self._function(event, failure, session)

@@ -1,0 +1,65 @@
+"""`RetryLater`, with which a handler postpones an event."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+
+from consumer.handlers.options import DAY_SECONDS
+from outbox.errors import HandlerMisuse
+
+_NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")
+
+
+class RetryLater(Exception):
+    """Raised by a handler to roll back and retry the event after a delay, without using an attempt.
+
+    It takes precedence over `Retry.reject_on` and `Retry.retry_on`. In a batch handler it postpones the whole batch.
+
+    Args:
+        seconds: The delay, from 0 to a day: a number, a timedelta, or the value of a ``Retry-After`` header, which is
+            seconds or an HTTP date (RFC 9110, section 10.2.3). A date in the past means no delay.
+
+    Raises:
+        HandlerMisuse: The delay is invalid. The handler then fails with this error, which uses an attempt.
+    """
+
+    def __init__(self, seconds: float | timedelta | str) -> None:
+        self.seconds = _parse_delay(seconds)
+        super().__init__(self.seconds)
+
+    def __str__(self) -> str:
+        return f"retry in {self.seconds:g} s"
+
+
+def requested_delay(error: BaseException) -> float | None:
+    """Return the delay of a `RetryLater`, or the longest in a group that has nothing else. Otherwise return None."""
+    if isinstance(error, BaseExceptionGroup):  # from asyncio.TaskGroup
+        delays = [requested_delay(member) for member in error.exceptions]
+        return None if None in delays else max(delay or 0.0 for delay in delays)
+    return error.seconds if isinstance(error, RetryLater) else None
+
+
+def _parse_delay(given: object) -> float:
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if isinstance(seconds, str):
+        seconds = _parse_header(seconds.strip())
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise HandlerMisuse(
+            f"RetryLater needs seconds, a timedelta or the value of a Retry-After header, got {given!r:.100}"
+        )
+    if not 0 <= seconds <= DAY_SECONDS:  # also rejects NaN
+        raise HandlerMisuse(f"RetryLater needs a delay from 0 to a day (86,400 seconds), got {given!r:.100}")
+    return float(seconds)
+
+
+def _parse_header(text: str) -> float | None:
+    if _NUMBER.fullmatch(text):
+        return float(text)
+    try:
+        date = parsedate_to_datetime(text)
+    except (ValueError, OverflowError):
+        return None
+    # HTTP dates are in UTC, also in the obsolete form that names no zone.
+    return max(0.0, (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds())

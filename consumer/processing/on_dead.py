@@ -1,0 +1,64 @@
+"""Dead-letter an event together with the consumer's `on_dead` callback.
+
+The callback may crash the process, which would roll back a dead letter written only in its transaction. An event is
+therefore dead-lettered in two transactions:
+
+1. The first stores the dead letter in the event's ``message_failures`` row, which is due immediately.
+2. A worker leases that row like a retry, inserts the dead letter, deletes the row and runs the callback.
+
+If the second fails, a third inserts the dead letter without the callback. Leases count starts, so this also holds for
+crashes. The handler never runs after the first transaction, and the callback's writes commit at most once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from consumer.handlers import Consumer, FailureDetails, Registered
+from consumer.ledger import DeadLetter
+from consumer.ledger.dead_letters import pending_retry
+from consumer.processing.errors import brief
+from consumer.processing.outcomes import DEAD, DUPLICATE, MAX_CALLBACK_STARTS, RETRY, Cause, Item, Outcome
+
+_RETRY_SECONDS = 1.0
+
+
+def resolve_dead_letters(consumer: Consumer, outcomes: Mapping[Item, Outcome]) -> dict[Item, Outcome]:
+    """Return the outcomes that the callback changes, and set the rows to store on their items."""
+    changed = {}
+    for item, outcome in outcomes.items():
+        if outcome is not DUPLICATE and (letter := item.pending_dead_letter):
+            changed[item] = _finish(item, letter)
+        elif outcome is DEAD and consumer.dead_callback and item.event and item.dead_letter:
+            item.next_retry, changed[item] = pending_retry(item.dead_letter), RETRY
+    return changed
+
+
+def bound_callback(item: Item) -> Registered | None:
+    """Return the callback to run with an item's dead letter, in the form of a handler."""
+    callback, letter = item.on_dead, item.dead_letter
+    if callback is None or letter is None or item.failure:
+        return None
+    failure = FailureDetails(letter.reason, letter.error, letter.error_class, letter.attempts)
+    return Registered(
+        callback.bind(failure),
+        raw=callback.raw,
+        timeout_seconds=callback.timeout_seconds,
+        asynchronous=callback.asynchronous,
+        session=callback.session,
+    )
+
+
+def _finish(item: Item, letter: DeadLetter) -> Outcome:
+    row, failure = item.leased_retry, item.failure
+    assert row is not None
+    # A crash, a lost connection or a lock time-out may not be the callback's fault.
+    if failure and failure.cause is not Cause.EVENT and row.starts < MAX_CALLBACK_STARTS:
+        item.next_retry = replace(pending_retry(letter), seconds=_RETRY_SECONDS, starts=row.starts)
+        return RETRY
+    if failure:
+        note = f"The on_dead callback failed: {brief(failure.error)}"
+        letter = replace(letter, traceback=f"{letter.traceback}\n{note}" if letter.traceback else note)
+    item.dead_letter = letter
+    return DEAD
