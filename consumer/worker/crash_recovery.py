@@ -79,7 +79,7 @@ def recover(
             left = transport.left(group, crash.name, stream, _MAX_RECOVERED)
         except (GroupLost, StreamUnusable):
             continue
-        if len(crash.deliveries) == 1:
+        if len(crash.deliveries) == 1 and not crash.concurrent:
             for delivery in [d for d in left if _name(d) in crash.deliveries]:
                 left.remove(delivery)
                 if item := _record_crash(processor, delivery, recovered):
@@ -105,11 +105,15 @@ def _take_over(
     inherit: Callable[[Sequence[Delivery]], list[Delivery]],
     recovered: RecoveredDeliveries,
 ) -> None:
-    """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase."""
+    """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase.
+
+    The same holds for concurrent calls. Isolating a hundred slow jobs after one crash would stall the worker.
+    """
     unaffected, suspects = [], []
     for delivery in left:
-        count = delivery.count + (not crash.explained)
-        if crash.many or _name(delivery) in crash.deliveries or count > SUSPECT_AFTER:
+        was_running = crash.many or _name(delivery) in crash.deliveries
+        count = delivery.count + (was_running or not crash.explained)
+        if (was_running and not crash.concurrent) or count > SUSPECT_AFTER:
             suspects.append(delivery)
         else:
             unaffected.append(replace(delivery, count=count))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -48,7 +49,7 @@ class Fetcher:
         self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
         self._redeliveries_first = False
 
-    def fetch(self) -> list[Delivery]:
+    def fetch(self, max_wait_seconds: float = math.inf) -> list[Delivery]:
         """Fetch new, reclaimed and due deliveries in rotation, one page at a time, so that none starves.
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
@@ -65,7 +66,7 @@ class Fetcher:
                     self._redelivery_sources.append(source)
                     return found
         self._redeliveries_first = False
-        found = self._read()
+        found = self._read(max_wait_seconds)
         self._idle = not found
         return found or self._next_suspect()
 
@@ -86,7 +87,7 @@ class Fetcher:
     def _lease(self) -> list[Delivery]:
         return self.retries.lease(self._idle, self._reclaimer.timer.due_at)
 
-    def _read(self) -> list[Delivery]:
+    def _read(self, max_wait_seconds: float) -> list[Delivery]:
         """Read new deliveries, blocking until other work is due.
 
         If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
@@ -98,7 +99,7 @@ class Fetcher:
         )
         if not self.limits.too_many_retries:  # otherwise reclaiming is paused too
             due = min(0.0 if self._held.suspects else self._reclaimer.timer.due_at, due)
-        wait = min(self._settings.block_seconds, _STOP_SECONDS, max(0.0, due - time.monotonic()))
+        wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
         if self.limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []

@@ -1,25 +1,24 @@
-"""Process and acknowledge one group of deliveries."""
+"""Process deliveries in the worker's own thread, one group at a time."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from dataclasses import replace
 
-from consumer.ledger import LeasedRetry
-from consumer.processing.errors import clear_tracebacks
-from consumer.processing.outcomes import HELD, Outcome
+from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.crash_recovery import update_job_statuses
 from consumer.worker.fetcher import Fetcher
-from consumer.worker.held import HeldDeliveries, pending_in_redis
+from consumer.worker.held import HeldDeliveries
+from consumer.worker.limits import LIMITS_SECONDS
 from consumer.worker.progress import ProgressReporter
+from consumer.worker.settlement import Settlement
+from outbox.transport import Delivery
 
 
 class GroupRunner:
-    """Passes fetched deliveries to the processor and acts on their outcomes."""
+    """Fetches deliveries and passes them to the processor. `Dispatcher` has the same methods, for concurrency."""
 
     def __init__(
         self,
@@ -30,25 +29,55 @@ class GroupRunner:
         fetcher: Fetcher,
         progress: ProgressReporter,
     ) -> None:
-        self._consumer = context.consumer
         self._settings = context.settings
-        self._transport = context.transport
-        self._name = context.name
         self._stopping = context.stopping
         self._processor = processor
         self._sizer = sizer
         self._held = held
         self._fetcher = fetcher
         self._progress = progress
+        self._settlement = Settlement(context, processor, held, fetcher, progress)
+        # Releasing events reorders them, which a topic's only worker must not do.
+        self._shares_work = context.consumer.has_queues
 
-    def run(self) -> Counter[Outcome]:
-        """Process and acknowledge one group of the fetched deliveries."""
+    def step(self) -> Counter[Outcome]:
+        """Fetch deliveries unless some are left, and process and acknowledge one group."""
+        if not self._held.fetched:
+            if self._fetcher.limits.is_paused():
+                self._stopping.wait(min(self._settings.block_seconds, LIMITS_SECONDS))
+                return Counter()
+            self._held.fetched = self._fetcher.fetch()
+            self._sizer.record_read(self._held.fetched)
+        else:  # one read can take minutes to process, and a worker that stops reporting appears stalled
+            self._fetcher.limits.reporter.refresh()
+        if not self._held.fetched or self._stopping.is_set():
+            return Counter()
+        return self._run_group()
+
+    def suspend(self) -> None:
+        """Do nothing: no handler starts between steps."""
+
+    def stop_starting(self) -> list[Delivery]:
+        """Return the current group. Called from another thread, after a stop request."""
+        return self._held.running
+
+    def drain(self) -> None:
+        """Do nothing: no handler runs between steps."""
+
+    def abort(self) -> None:
+        """From another thread: roll back the open transaction."""
+        self._processor.abort()
+
+    def close(self) -> None:
+        """Do nothing: the worker's thread owns all resources."""
+
+    def _run_group(self) -> Counter[Outcome]:
         started = time.monotonic()
         size = self._sizer.group_size(self._held.fetched)
         batch, rest = self._held.fetched[:size], self._held.fetched[size:]
         self._held.running = batch
         self._sizer.begin()
-        self._held.claims.keep()
+        self._held.keep()
         self._fetcher.reader.prefetch(len(batch), len(rest))
         try:
             items = self._processor.run(batch, self._should_stop, self._progress.transaction_finished)
@@ -57,30 +86,11 @@ class GroupRunner:
             self._held.running = []
         overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
-        read = [item for item in items if not item.leased_retry]
-        unstarted = [item.delivery for item in items if item.outcome is None]
-        self._held.fetched = unstarted + rest
-        self._held.unacknowledged = [item for item in read if item.outcome not in (None, HELD)]
-        for item in items:
-            if item.failure:  # already stored and logged
-                clear_tracebacks(item.failure.error)
-        counts = Counter(item.outcome for item in items if item.outcome is not None)
-        seconds = time.monotonic() - started
-        self._progress.group_finished(batch, items, counts, seconds)
-        self._held.acknowledge()
-        held = [item.delivery for item in items if item.outcome is HELD]
-        # Do not count held deliveries, or they would eventually be treated as poison messages.
-        if uncounted := [replace(d, count=d.count - 1) for d in pending_in_redis(held) if d.count > 1]:
-            self._transport.recount(self._consumer.name, self._name, uncounted)
-        if leased := [d for d in held if isinstance(d, LeasedRetry)]:
-            self._processor.release(leased)
-            self._fetcher.retries.timer.reset(self._settings.check_seconds)  # avoids a busy loop
-        self._fetcher.reschedule(counts)
-        if self._consumer.has_queues:
-            update_job_statuses(self._transport, [item for item in items if item.leased_retry])
-            if overrun and counts and not self._stopping.is_set():  # a slow job has delayed the rest
-                unstarted, self._held.fetched = self._held.fetched, []
-                self._held.release(unstarted)
+        self._held.fetched = [item.delivery for item in items if item.outcome is None] + rest
+        counts = self._settlement.settle(items, time.monotonic() - started)
+        if overrun and counts and self._shares_work and not self._stopping.is_set():  # a slow handler delays the rest
+            unstarted, self._held.fetched = self._held.fetched, []
+            self._held.release(unstarted)
         return counts
 
     def _should_stop(self) -> bool:

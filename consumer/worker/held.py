@@ -35,6 +35,14 @@ class HeldDeliveries:
             self._transport, self._consumer.name, self._name, context.settings.claim_seconds, self._renewable
         )
 
+    def keep(self) -> None:
+        """Renew claims, leases and checkpoints in the background until no deliveries are held."""
+        self.claims.keep()
+        self._checkpointer.keepalive.start()
+
+    def stop_renewal(self) -> None:
+        self.claims.close()
+
     def all(self) -> list[Delivery]:
         """Return this worker's fetched and leased deliveries, waiting for any prefetch."""
         return [*self.fetched, *self.suspects, *self.prefetcher.wait()]

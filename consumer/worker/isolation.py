@@ -19,6 +19,10 @@ class SuspectLock:
         self._lock = shared or threading.Lock()
         self._held = False
 
+    @property
+    def is_held(self) -> bool:
+        return self._held
+
     def acquire(self) -> bool:
         """Return whether this worker may start a suspect."""
         self._held = self._held or self._lock.acquire(timeout=_WAIT_SECONDS)

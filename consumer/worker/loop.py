@@ -31,7 +31,6 @@ from consumer.worker.fetcher import Fetcher
 from consumer.worker.groups import GroupRunner
 from consumer.worker.held import HeldDeliveries
 from consumer.worker.isolation import SuspectLock
-from consumer.worker.limits import LIMITS_SECONDS
 from consumer.worker.maintenance import Maintenance
 from consumer.worker.progress import ProgressReporter
 from consumer.worker.shared_state import CrashRecord, WorkerState
@@ -51,7 +50,7 @@ _LOCK_WAIT_SECONDS = 2.0
 
 
 class Worker:
-    """Runs one consumer in the calling thread.
+    """Runs one consumer in the calling thread. With ``settings.concurrency`` above 1, handlers run in other threads.
 
     Args:
         consumer: The handlers.
@@ -100,7 +99,8 @@ class Worker:
             f"consumer {consumer.name}",
             {"prepare_threshold": _prepare_threshold(settings)},
             pool_size=1,
-            max_overflow=1,
+            max_overflow=2,  # for lease renewal and for recording a handler that cannot be interrupted
+            pool_use_lifo=True,
         )
         self._state = note or WorkerState.private()
         self.pulses = {"worker-0": self._state.heartbeat}
@@ -147,9 +147,8 @@ class Worker:
         )
         self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
         held = self._held
-        self._claims = held.claims
         self._fetcher = Fetcher(context, self._processor, subscription, self._sizer, held, suspects=suspects)
-        self._groups = GroupRunner(context, self._processor, self._sizer, held, self._fetcher, progress)
+        self._runner = GroupRunner(context, self._processor, self._sizer, held, self._fetcher, progress)
         self._maintenance = Maintenance(context, self._engine, subscription)
         self._crash_recovery = CrashRecovery(context, self._processor, subscription, held, wills)
 
@@ -179,6 +178,7 @@ class Worker:
                 if counts:
                     self._state.mark_progress()
                 self._update_heartbeat()
+            self._runner.drain()
         finally:
             self._suspect_lock.release()
             self.close()
@@ -193,7 +193,7 @@ class Worker:
         self._stopping.set()
 
     def hand_back_unstarted(self) -> None:
-        """Release the deliveries outside the current group. Call from another thread, after `stop`.
+        """Release the deliveries that have not started. Call from another thread, after `stop`.
 
         Does nothing after `close`, which releases them itself.
 
@@ -203,7 +203,7 @@ class Worker:
         """
         with self._closing:
             if not self._closed:
-                working = set(map(id, self._held.running))
+                working = set(map(id, self._runner.stop_starting()))
                 self._held.release([d for d in self._held.all() if id(d) not in working])
 
     def abandon(self) -> None:
@@ -215,15 +215,16 @@ class Worker:
             TransportError: Redis failed.
             DatabaseUnavailable: PostgreSQL failed.
         """
-        self._claims.close()
-        self._processor.abort()
+        self._held.stop_renewal()
+        self._runner.abort()
         self._held.release(self._held.all())
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
         if os.getpid() != self._process_id:
             return
-        self._claims.close()
+        self._runner.close()
+        self._held.stop_renewal()
         self._checkpointer.keepalive.close()
         self._processor.reporter.summarize(immediately=True)
         try:
@@ -268,7 +269,8 @@ class Worker:
         """Process one group of deliveries and return the counts by outcome.
 
         Previously fetched deliveries come first; otherwise new ones alternate with reclaimed ones and retries. Blocks
-        for at most ``block_seconds`` when idle.
+        for at most ``block_seconds`` when idle. With concurrency, handlers continue after the call, and a later call
+        counts them.
 
         Raises:
             TransportError: Redis failed.
@@ -281,6 +283,7 @@ class Worker:
             self._redis_unavailable = False
             return self._iterate()
         except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
+            self._runner.suspend()
             self._redis_unavailable = isinstance(error, TransportUnavailable)
             self._checkpointer.timer.trigger()  # either server may come back with an earlier state
             if isinstance(error, StaleConsumer):
@@ -299,18 +302,7 @@ class Worker:
         self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged))
         self._crash_recovery.run_due()
         self._held.acknowledge()
-        if not self._held.fetched:
-            if self._fetcher.limits.is_paused():
-                self._stopping.wait(min(self._settings.block_seconds, LIMITS_SECONDS))
-                return Counter()
-            self._held.fetched = self._fetcher.fetch()
-            self._sizer.record_read(self._held.fetched)
-        else:  # one read can take minutes to process, and a worker that stops reporting appears stalled
-            self._fetcher.limits.reporter.refresh()
-        if not self._held.fetched or self._stopping.is_set():
-            return Counter()
-        self._checkpointer.keepalive.start()
-        return self._groups.run()
+        return self._runner.step()
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

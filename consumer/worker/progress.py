@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
@@ -26,28 +27,61 @@ class ProgressReporter:
         self._sizer, self._shared = sizer, shared
         self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds)
         self._has_applied = False  # since startup
+        self._call: HandlerCall | None = None  # the call in the worker's own thread
+        self._concurrent: dict[HandlerCall, list[Delivery]] = {}
+        self._concurrent_lock = threading.Lock()
 
     def handler_running(self, items: Sequence[Item]) -> None:
-        """Record the start of a handler call, or its end if `items` is empty."""
+        """Record the start of a handler call in the worker's own thread, or its end if `items` is empty."""
         if self._shared:
             self._state.running([item.delivery for item in items])
         self._sizer.handler_started(items)
-        if items and (event := items[0].event) and (handler := items[0].handler):
-            call = HandlerCall(handler, event, len(items), time.monotonic())
+        self._call = call = self._track(self._call, items)
+        if call:
             self._state.heartbeat.enter_operation(str(call), call.grace_seconds)
-            self._slow_handlers.track(call)
         else:
             self._state.heartbeat.exit_operation()
-            self._slow_handlers.track(None)
+
+    def concurrent_handler(self) -> Callable[[Sequence[Item]], None]:
+        """Return the equivalent of `handler_running` for the calls of one other thread or task."""
+        call: HandlerCall | None = None
+
+        def running(items: Sequence[Item]) -> None:
+            nonlocal call
+            previous, call = call, self._track(call, items)
+            if self._shared:
+                with self._concurrent_lock:
+                    if previous:
+                        del self._concurrent[previous]
+                    if call:
+                        self._concurrent[call] = [item.delivery for item in items]
+                    deliveries = [each for some in self._concurrent.values() for each in some]
+                    self._state.running(deliveries, concurrent=len(self._concurrent) > 1)
+
+        return running
+
+    def check_concurrent_handlers(self) -> None:
+        """Fail the liveness check while any call exceeds its limit, although the worker's own loop continues."""
+        if call := self._slow_handlers.stalled():
+            self._state.heartbeat.record_stalled_operation(str(call), call.started)
+        else:
+            self._state.heartbeat.exit_operation()
+
+    def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
+        if previous:
+            self._slow_handlers.end(previous)
+        if not (items and (event := items[0].event) and (handler := items[0].handler)):
+            return None
+        call = HandlerCall(handler, event, len(items), time.monotonic())
+        self._slow_handlers.begin(call)
+        return call
 
     def transaction_finished(self) -> None:
         """Record progress after each transaction."""
         self._state.heartbeat.record_progress()
         self._sizer.transaction_finished()
 
-    def group_finished(
-        self, batch: Sequence[Delivery], items: Sequence[Item], counts: Counter[Outcome], seconds: float
-    ) -> None:
+    def group_finished(self, items: Sequence[Item], counts: Counter[Outcome], seconds: float) -> None:
         """Log and measure a group's outcomes."""
         if counts[APPLIED] and not self._has_applied:  # log only the first success
             self._has_applied = True
@@ -62,7 +96,7 @@ class ProgressReporter:
             self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
         _log.debug(
             "processed %d deliveries in %.3f s: %s",
-            len(batch),
+            len(items),
             seconds,
             ", ".join(f"{n} {outcome}" for outcome, n in counts.items()),
             extra={"action": "batch"},

@@ -1,8 +1,8 @@
 """Worker state in shared memory, used to identify the cause of a crash.
 
 Writes take no lock, and the writer may be killed at any instruction. Each section therefore has a validity byte: 0
-during a write, and the section's kind afterwards. Incomplete sections are ignored, which is safe because the worker is
-not in a handler while it writes.
+during a write, and the section's kind afterwards. Incomplete sections are ignored. The crash is then unexplained, and
+counts as one delivery of every event that the worker held.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _BYTES: Final = 1 << 16
 _RUNNING, _NAME, _LEASE, _FLAGS, _HEARTBEAT = 0, 60_000, 62_000, 62_400, 62_464
 _MAINTENANCE, _PROGRESS, _FATAL, _RECOVERED = _FLAGS, _FLAGS + 8, _FLAGS + 9, _FLAGS + 12
 _MAX_RUNNING_BYTES: Final = _NAME - 8
-_NOTHING, _DELIVERIES, _ROWS, _MANY = range(4)
+_NOTHING, _ONE_CALL, _SEVERAL_CALLS, _MANY = range(4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +34,11 @@ class CrashRecord:
     Attributes:
         name: Its name in the consumer group.
         lease: Its last lease on ``message_failures``, if any.
-        deliveries: Stream and receipt of each delivery in the running handler call.
-        rows: The ``message_failures`` IDs instead, if the events were leased.
-        many: The call had too many events to list.
+        deliveries: Stream and receipt of each delivery in the running handler calls.
+        rows: The ``message_failures`` IDs instead, for the events that were leased.
+        many: The calls had too many events to list.
         explained: Some worker in the process was running a handler, which may account for the crash.
+        concurrent: This worker was running several handler calls.
     """
 
     name: str
@@ -46,6 +47,7 @@ class CrashRecord:
     rows: frozenset[int] = frozenset()
     many: bool = False
     explained: bool = False
+    concurrent: bool = False
 
 
 class WorkerState:
@@ -74,11 +76,11 @@ class WorkerState:
         """Record a lease on ``message_failures``."""
         self._write(_LEASE, 1, token.bytes)
 
-    def running(self, deliveries: Sequence[Delivery]) -> None:
-        """Record the deliveries of the next handler call. An empty sequence marks its end."""
+    def running(self, deliveries: Sequence[Delivery], *, concurrent: bool = False) -> None:
+        """Record the deliveries of the running handler call, or of several if `concurrent`. One thread at a time."""
         self._memory[_RUNNING] = _NOTHING
         if deliveries:
-            kind = _ROWS if isinstance(deliveries[0], LeasedRetry) else _DELIVERIES
+            kind = _SEVERAL_CALLS if concurrent else _ONE_CALL
             lines = (str(d.id) if isinstance(d, LeasedRetry) else f"{d.receipt} {d.stream}" for d in deliveries)
             text = "\n".join(lines).encode()
             self._write(_RUNNING, kind, text) if len(text) <= _MAX_RUNNING_BYTES else self._write(_RUNNING, _MANY, b"")
@@ -125,15 +127,14 @@ class WorkerState:
             return None
         _, token = self._read(_LEASE)
         kind, text = self._read(_RUNNING)
-        lines = text.decode().split("\n") if text else []
+        lines = [line.partition(" ") for line in text.decode().split("\n")] if text else []
         return CrashRecord(
             name.decode(),
             uuid.UUID(bytes=token) if token else None,
-            frozenset((stream, receipt) for receipt, _, stream in (line.partition(" ") for line in lines))
-            if kind == _DELIVERIES
-            else frozenset(),
-            frozenset(map(int, lines)) if kind == _ROWS else frozenset(),
-            kind == _MANY,
+            frozenset((stream, receipt) for receipt, _, stream in lines if stream),
+            frozenset(int(row) for row, _, stream in lines if not stream),
+            many=kind == _MANY,
+            concurrent=kind == _SEVERAL_CALLS,
         )
 
     def clear(self) -> None:

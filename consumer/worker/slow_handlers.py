@@ -17,7 +17,7 @@ _INTERRUPTED_SECONDS = 5.0
 _MAX_POLL_SECONDS = 1.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class HandlerCall:
     """A running handler call.
 
@@ -53,25 +53,35 @@ class HandlerCall:
 class SlowHandlerLog:
     """Logs a call at half of its liveness limit, and again each time its duration doubles.
 
-    A thread polls the current call, so that a fast call costs no wake-up. The thread exits when the worker is idle.
+    A thread polls the running calls, so that a fast call costs no wake-up. The thread exits when the worker is idle.
     """
 
     def __init__(self, consumer: str, standstill_seconds: float) -> None:
         self._consumer, self._standstill_seconds = consumer, standstill_seconds
         self._lock = threading.Lock()
-        self._call: HandlerCall | None = None
+        self._calls: set[HandlerCall] = set()
         self._polling = False
 
-    def track(self, call: HandlerCall | None) -> None:
-        """Record the start of a call, or its end if `call` is None."""
+    def begin(self, call: HandlerCall) -> None:
         with self._lock:
-            previous, self._call = self._call, call
-            if call and not self._polling:
+            self._calls.add(call)
+            if not self._polling:
                 self._start_polling()
+
+    def end(self, call: HandlerCall) -> None:
+        with self._lock:
+            self._calls.discard(call)
         # Also covers a call that held the GIL, and so kept the thread from logging it.
-        if previous and (seconds := time.monotonic() - previous.started) >= self._limit(previous) / 2:
-            level = logging.INFO if previous.reported_seconds else logging.WARNING
-            self._report(level, "handler_slow_ended", "ended after", previous, seconds)
+        if (seconds := time.monotonic() - call.started) >= self._limit(call) / 2:
+            level = logging.INFO if call.reported_seconds else logging.WARNING
+            self._report(level, "handler_slow_ended", "ended after", call, seconds)
+
+    def stalled(self) -> HandlerCall | None:
+        """Return the oldest running call that has exceeded its liveness limit."""
+        with self._lock:
+            calls, now = list(self._calls), time.monotonic()
+        late = [call for call in calls if now - call.started > self._limit(call)]
+        return min(late, key=lambda call: call.started, default=None)
 
     def _start_polling(self) -> None:
         try:
@@ -84,14 +94,15 @@ class SlowHandlerLog:
         pause = threading.Event()  # time.sleep fails under libfaketime, which applications use in their tests
         while not pause.wait(min(_MAX_POLL_SECONDS, self._standstill_seconds / 10)):
             with self._lock:
-                if (call := self._call) is None:
+                if not (calls := list(self._calls)):
                     self._polling = False
                     return
-            seconds, limit = time.monotonic() - call.started, self._limit(call)
-            reported = call.reported_seconds
-            if seconds >= (2 * reported if reported >= limit else limit if reported else limit / 2):
-                call.reported_seconds = seconds
-                self._report(logging.WARNING, "handler_slow", "is still running after", call, seconds)
+            for call in calls:
+                seconds, limit = time.monotonic() - call.started, self._limit(call)
+                reported = call.reported_seconds
+                if seconds >= (2 * reported if reported >= limit else limit if reported else limit / 2):
+                    call.reported_seconds = seconds
+                    self._report(logging.WARNING, "handler_slow", "is still running after", call, seconds)
 
     def _limit(self, call: HandlerCall) -> float:
         return max(self._standstill_seconds, call.grace_seconds)

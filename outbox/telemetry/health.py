@@ -21,8 +21,8 @@ from outbox.errors import StaleConsumer, StaleRelay, TransportError
 HEARTBEAT_BYTES: Final = 512
 #: Offsets of the `time.monotonic` timestamps.
 _PROGRESS, _LAST_FAILURE, _OPERATION_START, _OPERATION_DEADLINE = 0, 8, 16, 24
-#: Offsets of a flag and two length-prefixed strings.
-_STOPPING, _FAILURE_REASON, _OPERATION = 32, 33, 272
+#: Offsets of two flags and two length-prefixed strings.
+_STOPPING, _STALLED, _FAILURE_REASON, _OPERATION = 32, 271, 33, 272
 _TEXT_BYTES: Final = 230
 
 LoopStatus = Literal["ok", "waits", "stands still"]
@@ -87,9 +87,16 @@ class Heartbeat:
         struct.pack_into("dd", self._memory, _OPERATION_START, now, now + timeout_seconds)
         self._write(_OPERATION, operation)
 
+    def record_stalled_operation(self, operation: str, started: float) -> None:
+        """Report the loop as stalled, whatever its own progress, by an operation that runs in another thread."""
+        struct.pack_into("d", self._memory, _OPERATION_START, started)
+        if not self._memory[_STALLED] or operation != self._read(_OPERATION):
+            self._write(_OPERATION, operation)
+        self._memory[_STALLED] = 1
+
     def exit_operation(self) -> None:
-        """Leave the operation entered with `enter_operation`."""
-        self._memory[_OPERATION] = 0
+        """End the operation of `enter_operation` or `record_stalled_operation`."""
+        self._memory[_STALLED] = self._memory[_OPERATION] = 0
         struct.pack_into("d", self._memory, _OPERATION_DEADLINE, 0.0)
 
     def record_shutdown(self) -> None:
@@ -109,7 +116,8 @@ class Heartbeat:
         operation = self._read(_OPERATION)
         activity = f"in {operation} for {now - self._timestamp(_OPERATION_START):.0f} s" if operation else ""
         last_heartbeat = max(progress, self._timestamp(_LAST_FAILURE), self._timestamp(_OPERATION_START))
-        if now > max(last_heartbeat + standstill_seconds, self._timestamp(_OPERATION_DEADLINE)):
+        deadline = max(last_heartbeat + standstill_seconds, self._timestamp(_OPERATION_DEADLINE))
+        if now > deadline or self._memory[_STALLED]:
             return LoopHealth(
                 name, "stands still", seconds, activity or waiting_for or "waiting for a server response or a lock"
             )

@@ -57,7 +57,7 @@ def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
     transport = filled(MemoryTransport())
     killed = start(batch_consumer(), transport, claim_seconds=60)
     run_until_prefetched(killed, transport)
-    killed._claims.close()
+    killed._held.stop_renewal()
     other = start(batch_consumer(), transport, claim_seconds=0.05)
     assert drain(other, transport, deliveries=EVENTS - FIRST) == {APPLIED: EVENTS - FIRST}
     assert killed.run_once() == {Outcome.DUPLICATE: EVENTS - FIRST}  # it was only frozen

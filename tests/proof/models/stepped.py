@@ -186,7 +186,7 @@ class SteppedWorker(Stepped):
         read = self._transport.read
         _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
         self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
-        _replace(self._worker._claims, "keep", lambda: None)  # no background renewal
+        _replace(self._worker._held.claims, "keep", lambda: None)  # no background renewal
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
@@ -207,6 +207,6 @@ class SteppedWorker(Stepped):
         self._worker._failed(error)
 
     def _disconnect(self) -> None:
-        self._worker._claims.close()
+        self._worker._held.claims.close()
         self._worker._engine.dispose()
         self._transport.close()
