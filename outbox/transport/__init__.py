@@ -10,7 +10,7 @@
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.transport.memory import MemoryTransport
 from outbox.transport.naming import CONSUMER_NAME, queue_of, replay_stream, stream_of, streams_of, topic_of
-from outbox.transport.protocol import Transport
+from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.replies import is_too_old
 from outbox.transport.router import Router
@@ -44,7 +44,9 @@ __all__ = [
     "ListTransport",
     "Marker",
     "MemoryTransport",
+    "OrderedTransport",
     "Part",
+    "PendingEntry",
     "QueueState",
     "Router",
     "ServerFacts",

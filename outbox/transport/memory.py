@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from outbox.envelope import Run
 from outbox.errors import GroupLost, TransportError
+from outbox.transport.protocol import PendingEntry
 from outbox.transport.types import (
     Claim,
     Delivery,
@@ -304,6 +305,15 @@ class MemoryTransport:
     ) -> Claim:
         with self._changed:
             return self._group(group, stream).claim(consumer, idle_seconds, count, cursor)
+
+    def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
+        found: dict[str, list[PendingEntry]] = {}
+        with self._changed:
+            for stream, count in counts.items():
+                pending = self._streams.get(stream, _Stream()).groups.get(group, _Group(stream, {})).pending
+                found[stream] = [PendingEntry(str(n), pending[n].consumer, pending[n].count) for n in sorted(pending)]
+                del found[stream][count:]
+        return found
 
     def reclaim_when_due(self) -> None:
         """Do nothing: queues are treated as streams."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from outbox.envelope import Run
 from outbox.errors import TransportError
@@ -182,3 +182,21 @@ class Transport(Protocol):
 
     def close(self) -> None:
         """Close the connections."""
+
+
+class PendingEntry(NamedTuple):
+    """An unacknowledged entry, the consumer that holds it, and its number of deliveries."""
+
+    receipt: str
+    owner: str
+    deliveries: int
+
+
+class OrderedTransport(Transport, Protocol):
+    """A transport whose streams can serve `Order.KEY` handlers."""
+
+    def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
+        """Return the first `counts[stream]` pending entries of each stream, lowest ID first, as one snapshot each.
+
+        A stream that is unusable or lacks the group has none.
+        """

@@ -9,7 +9,7 @@ from typing import Literal
 from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
-from outbox.transport.protocol import Transport
+from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds
@@ -159,6 +159,9 @@ class Router:
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
     ) -> Claim:
         return self.of(stream).claim(group, consumer, stream, idle_seconds, count, cursor)
+
+    def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
+        return self.streams.pending_entries(group, counts)
 
     def reclaim_when_due(self) -> None:
         self.lists.reclaim_when_due()

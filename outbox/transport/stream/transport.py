@@ -21,6 +21,7 @@ from typing import Any
 
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.naming import topic_of
+from outbox.transport.protocol import PendingEntry
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
@@ -152,6 +153,19 @@ class StreamTransport(RelayedTransport):
         return Claim(
             deliveries, missing, receipts[tried - 1] if len(pending) == count or tried < len(pending) else None
         )
+
+    def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
+        replies = self._pipeline(
+            [(stream, (b"XPENDING", self._key(stream), group, "-", "+", count)) for stream, count in counts.items()]
+        )
+        raise_unless_recoverable(replies)
+        return {
+            stream: [
+                PendingEntry(receipt.decode(), decode_name(owner), int(delivered))
+                for receipt, owner, _, delivered in (() if isinstance(reply, TransportError) else reply)
+            ]
+            for stream, reply in zip(counts, replies, strict=True)
+        }
 
     def _deleted(self, stream: str, receipts: Sequence[str]) -> list[str]:
         """Return the receipts of deleted entries. The rest were just claimed by another worker."""

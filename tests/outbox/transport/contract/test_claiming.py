@@ -13,7 +13,7 @@ from outbox.errors import GroupLost
 from outbox.transport import (
     Delivery,
 )
-from tests.support.transport_contract import data, published, released
+from tests.support.transport_contract import Memory, data, published, released
 from tests.support.transports import (
     GROUP,
     Server,
@@ -276,3 +276,19 @@ def test_unavailable_stream_is_not_treated_as_lost(server: Server) -> None:
     assert server.transport.renew(GROUP, "one", found) == found
     assert server.transport.recount(GROUP, "one", found) == found[1:]
     server.transport.hand_back(GROUP, "one", found)
+
+
+def test_pending_entries_lists_owners_and_counts_in_order(server: Server) -> None:
+    for backend in (server, Memory()):
+        transport = backend.transport
+        transport.open(GROUP, ["a"])
+        published(backend, "1", "2", "3", "4")
+        first, second = transport.read(GROUP, "one", ["a"], 2, 0)
+        third, _ = transport.read(GROUP, "two", ["a"], 2, 0)
+        transport.ack(GROUP, [first])
+        transport.claim(GROUP, "three", "a", 0, 1)
+        assert transport.pending_entries(GROUP, {"a": 2, "missing": 2}) == {
+            "a": [(second.receipt, "three", 2), (third.receipt, "two", 1)],
+            "missing": [],
+        }
+        assert transport.pending_entries(GROUP, {}) == {}
