@@ -46,6 +46,8 @@ class Processor:
         patience_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
         starting: See `Callbacks`.
         durable_commits: Every commit waits for the disk. The default is True for jobs and False for events.
+        on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
+            aborted by then.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -61,7 +63,9 @@ class Processor:
         starting: Callable[[Sequence[Item]], None] = lambda _: None,
         *,
         durable_commits: bool | None = None,
+        on_overdue: Callable[[], None] | None = None,
     ) -> None:
+        self._on_overdue = on_overdue
         self._consumer, self._engine, self._starting = consumer, engine, starting
         self._durable = consumer.has_queues if durable_commits is None else durable_commits
         self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(patience_seconds)
@@ -196,14 +200,15 @@ class Processor:
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
         """Record the failure of a handler that cannot be interrupted, and exit. Runs in the time-out thread."""
-        deadline = threading.Timer(_EXIT_SECONDS, os._exit, (OVERDUE,))  # the handler may hold the logging lock
-        deadline.daemon = True
-        deadline.start()
+        if self._on_overdue is None:
+            deadline = threading.Timer(_EXIT_SECONDS, os._exit, (OVERDUE,))  # the handler may hold the logging lock
+            deadline.daemon = True
+            deadline.start()
         try:
-            self.reporter.overdue(items[0], OVERDUE)
+            self.reporter.overdue(items[0], None if self._on_overdue else OVERDUE)
             self.abort()  # releases the ledger row
             if len(items) == 1:  # in a batch the cause is unknown; delivery counts isolate it later
-                timeout = HandlerTimeout("the handler could not be interrupted, and its process ended")
+                timeout = HandlerTimeout("the handler could not be interrupted, and its worker was stopped")
                 item = Item(items[0].delivery, items[0].event, items[0].handler, failure=Failure(timeout, Cause.EVENT))
                 self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
                 if item.outcome is HELD:
@@ -211,4 +216,6 @@ class Processor:
         except Exception as error:
             self.reporter.failure_not_written(items[0], error)
         finally:
-            os._exit(OVERDUE)
+            if self._on_overdue is None:
+                os._exit(OVERDUE)
+            self._on_overdue()

@@ -98,8 +98,9 @@ class Reporter:
         text = "the failure of %s could not be recorded; the event stays pending and will be redelivered"
         _log_event(logging.ERROR, "failure_not_written", text, item, error)
 
-    def overdue(self, item: Item, exit_code: int) -> None:
-        text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; exiting with code {exit_code}"
+    def overdue(self, item: Item, exit_code: int | None) -> None:
+        then = "its consumer is suspended until it returns" if exit_code is None else f"exiting with code {exit_code}"
+        text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; {then}"
         _log_event(logging.CRITICAL, "handler_overdue", text, item)
 
     def _callback_failed(self, item: Item, failure: Failure) -> None:

@@ -24,7 +24,7 @@ _log = logging.getLogger("consumer.drain")
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
 #: Time allowed for releasing deliveries after the deadline.
-_RELEASE_SECONDS = 5.0
+RELEASE_SECONDS = 5.0
 
 
 @contextlib.contextmanager
@@ -43,7 +43,7 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
         if finished.is_set():
             return
         # Use a separate thread so that a hung server cannot delay the deadline.
-        early = threading.Thread(target=_try_release, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
+        early = threading.Thread(target=try_release, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
         early.start()
         if finished.wait(max(0.0, deadline - time.monotonic())):
             return
@@ -55,10 +55,10 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
             EXIT_CODE,
             extra={"action": "drain_expired"},
         )
-        exit_timer = threading.Timer(_RELEASE_SECONDS, os._exit, [EXIT_CODE])
+        exit_timer = threading.Timer(RELEASE_SECONDS, os._exit, [EXIT_CODE])
         exit_timer.daemon = True
         exit_timer.start()
-        _try_release(worker.abandon)
+        try_release(worker.abandon)
         os._exit(EXIT_CODE)
 
     watchdog = threading.Thread(target=watch, name="drain", daemon=True)
@@ -72,10 +72,11 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
             watchdog.join()  # that thread sets the exit code
 
 
-def _try_release(release: Callable[[], None]) -> None:
+def try_release(release: Callable[[], None]) -> None:
+    """Call `release`, logging any error."""
     try:
         release()
-    except Exception as error:  # the process must exit regardless
+    except Exception as error:  # shutdown must continue regardless
         _log.warning(
             "could not release all deliveries; other workers will reclaim them later: %s: %s",
             type(error).__name__,
