@@ -2,7 +2,7 @@
 
 * `application`: the command groups and the entry point.
 * `setup`: ``migrate`` and ``roles``.
-* `services`: ``run``.
+* `services`: ``run``. `reloading`: its ``--reload`` option.
 * `monitoring`: ``status``, ``waiting`` and ``doctor``.
 * `recovery`: ``reconcile``, ``adopt`` and ``forget``.
 * `dead_letters`, `jobs`: the subcommands of ``dead`` and ``jobs``.

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import importlib
 import os
-import re
 import sys
-from contextlib import suppress
 from importlib.util import find_spec
-from pathlib import Path
 from types import TracebackType
 
 from consumer.handlers import Consumer
-from outbox.cli.commands import (
-    WrongCommandLine,
-)
+from outbox.cli.targets import split_target
 from outbox.errors import OutboxError, SettingsError
 from outbox.telemetry.logs import print_exception
 
@@ -25,13 +20,7 @@ def load(target: str) -> Consumer:
     Raises:
         SettingsError: The Consumer was not found.
     """
-    module_name, colon, name = target.partition(":")
-    if module_name.endswith(".py") or "/" in module_name:
-        dotted = module_name.removesuffix(".py").strip("./").replace("/", ".")
-        suggested = name or _consumer_in(module_name)
-        raise WrongCommandLine(f"{module_name!r} is a file path; specify a module instead: {dotted}:{suggested}")
-    if not colon or not module_name or not name or module_name.startswith("."):
-        raise WrongCommandLine(f"{target!r} is not of the form module:name, as in myapp.handlers:wallet")
+    module_name, name = split_target(target)
     if "" not in sys.path and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django"):
@@ -81,11 +70,3 @@ def _user_frames(frames: TracebackType | None) -> TracebackType | None:
             return frames
         frames = frames.tb_next
     return None
-
-
-def _consumer_in(file: str) -> str:
-    """Guess the variable name of a file's first Consumer without importing it."""
-    with suppress(OSError, UnicodeDecodeError):
-        if found := re.search(r"^(\w+)\b[^=\n]*=\s*Consumer\(", Path(file).read_text(), re.MULTILINE):
-            return found[1]
-    return "NAME"

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from consumer.cli.loading import load_or_report
 from consumer.cli.options import Schema, load_settings
+from consumer.cli.reloading import run_with_reload
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
 from consumer.runtime.monkey_patching import check_monkey_patching
@@ -26,6 +28,7 @@ from outbox.cli.commands import (
     preflight_exit_code,
     service_lifecycle,
 )
+from outbox.cli.targets import split_target
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
 from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
@@ -34,6 +37,7 @@ _log = logging.getLogger("consumer")
 
 
 def run(
+    context: typer.Context,
     targets: Annotated[
         list[str], typer.Argument(metavar="MODULE:NAME...", help="One or more Consumers, e.g. myapp.handlers:wallet.")
     ],
@@ -49,6 +53,16 @@ def run(
         typer.Option(help="Number of processes, supervised if more than one; default: CONSUMER_PROCESSES, else 1."),
     ] = None,
     threads: Annotated[int | None, typer.Option(help="Threads per process; default: CONSUMER_THREADS, else 1.")] = None,
+    reload: Annotated[
+        bool,
+        typer.Option("--reload", help="For development: restart when a Python file changes. Needs the reload extra."),
+    ] = False,
+    reload_dir: Annotated[
+        list[Path] | None,
+        typer.Option(
+            exists=True, file_okay=False, help="Watch this directory instead of the current one; implies --reload."
+        ),
+    ] = None,
 ) -> None:
     """Consume until SIGTERM or Ctrl-C. Any number of instances can run, on any number of machines.
 
@@ -62,6 +76,12 @@ def run(
     Example: consumer run myapp.handlers:wallet --processes 4
     """
     configure_logging(log_level, log_format)
+    if reload or reload_dir:
+        for target in targets:
+            split_target(target)
+        drain_seconds = ConsumerSettings().drain_seconds  # saving a file cannot correct a missing variable
+        run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], drain_seconds)
+        return
     consumers = [load_or_report(target) for target in targets]
     check_distinct(consumers)
     concurrency = {"processes": processes, "threads": threads}
@@ -76,6 +96,14 @@ def run(
         _run_in_process(consumers, settings)
     for consumer in consumers:
         _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
+
+
+def _forwarded_options(context: typer.Context) -> Iterator[str]:
+    """Yield the command's options, except those for reloading."""
+    for parameter in context.command.params:
+        value = context.params.get(parameter.name or "")
+        if parameter.name not in ("targets", "reload", "reload_dir") and value is not None and value is not False:
+            yield parameter.opts[0] if value is True else f"{parameter.opts[0]}={value}"
 
 
 def _run_supervised(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:

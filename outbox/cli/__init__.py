@@ -2,13 +2,14 @@
 
 - `options`: options and settings shared by the ``outbox`` commands.
 - `status_text`: text output of ``status`` and ``queues``.
-- `setup`: the commands ``dev``, ``migrate``, ``roles`` and ``acl``.
+- `setup`: the commands ``migrate``, ``roles`` and ``acl``.
+- `development`: the ``dev`` command.
 - `services`: the commands ``relay`` and ``dashboard``.
 - `monitoring`: the commands ``status``, ``top``, ``queues`` and ``doctor``.
 - `trace`: the ``trace`` command.
 - `recovery`: the commands ``replay``, ``drop-group`` and ``new-epoch``.
 - `application`: the command groups and the entry point.
-- `commands`, `completion`: code shared with the ``consumer`` command.
+- `commands`, `completion`, `children`, `targets`: code shared with the ``consumer`` command.
 - `top_screen`: the display of ``top``.
 """
 

@@ -1,0 +1,61 @@
+"""Run another command of this package as a child process that cannot outlive its parent.
+
+The child has its own session. Ctrl-C would otherwise reach it as well as the parent's SIGTERM, and a second signal
+ends a consumer without a drain.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from typing import Final, Self
+
+#: Stops the child when the parent's pipe closes, even if the parent was killed.
+_GUARD: Final = 'read _; kill -TERM "$1" 2>/dev/null'
+
+
+class ChildCommand:
+    """Starts ``python -m PACKAGE ARGUMENTS``. Leaving the ``with`` block stops it.
+
+    Args:
+        stop_seconds: Time between SIGTERM and SIGKILL; None waits indefinitely.
+    """
+
+    def __init__(self, package: str, *arguments: str, stop_seconds: float | None = None) -> None:
+        self.name = " ".join((package, *arguments[:1]))
+        self._stop_seconds = stop_seconds
+        # Without -P, a consumer.py in the current directory would shadow the package.
+        self._process = subprocess.Popen([sys.executable, "-P", "-m", package, *arguments], start_new_session=True)
+        self._guard = subprocess.Popen(
+            ["/bin/sh", "-c", _GUARD, "sh", str(self._process.pid)], stdin=subprocess.PIPE, start_new_session=True
+        )
+
+    def exit_code(self) -> int | None:
+        """Return None while the child runs. A child that was killed reports 128 plus the signal number."""
+        if (code := self._process.poll()) is None:
+            return None
+        if self._guard.returncode is None:  # it must not signal a reused process ID later
+            self._guard.kill()
+            self._guard.communicate()
+            with suppress(ProcessLookupError, PermissionError):  # processes that the child left behind
+                os.killpg(self._process.pid, signal.SIGTERM)
+        return 128 - code if code < 0 else code
+
+    def stop(self) -> None:
+        """Stop the child and wait for it to exit."""
+        self._process.terminate()
+        try:
+            self._process.wait(self._stop_seconds)
+        except subprocess.TimeoutExpired:
+            os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+        self.exit_code()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
