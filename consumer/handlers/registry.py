@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar, overload
 
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation
+from consumer.handlers.signatures import (
+    check_context_function,
+    is_asynchronous,
+    payload_of,
+    session_annotation,
+    takes_session,
+)
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
+Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]]
+Lifespan = Callable[
+    [], Iterator[object] | AsyncIterator[object] | AbstractContextManager[object] | AbstractAsyncContextManager[object]
+]
 F = TypeVar("F", bound=Handler)
+J = TypeVar("J", bound=Handler | Callable[[Any], object])
+W = TypeVar("W", bound=Wrapper)
+L = TypeVar("L", bound=Lifespan)
 _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
 
 _log = logging.getLogger("consumer.handlers")
@@ -32,9 +46,11 @@ class Registered:
 
     Attributes:
         payload: The payload type from its annotation.
+        transactional: False for a job handler that takes only the job.
+        around: The consumer's wrapper.
     """
 
-    function: Handler
+    function: Callable[..., object]
     order: Order = Order.ANY
     raw: bool = False
     batch: bool = False
@@ -43,6 +59,8 @@ class Registered:
     asynchronous: bool = False
     payload: Payload | None = None
     session: SessionConfig = field(default_factory=SessionConfig)
+    transactional: bool = True
+    around: Wrapper | None = None
 
     def typed(self, event: Envelope) -> Envelope:
         """Return the event with its payload converted to the annotated type.
@@ -115,6 +133,8 @@ class Consumer:
         self.start = start
         self.retry = self._check_retry(retry) or Retry()
         self.session_config = SessionConfig.from_factory(session_factory)
+        self.wrapper: Wrapper | None = None
+        self.lifespan_function: Lifespan | None = None
         self._handlers: dict[str, Registered] = {}
         self._ignored: set[str] = set()
         self.dead_callback: DeadCallback | None = None
@@ -183,15 +203,17 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
         raw: bool = False,
-    ) -> Callable[[F], F]:
+    ) -> Callable[[J], J]:
         """Register the handler of a job type: ``handler(job, session)``. This is the equivalent of `on` for queues.
 
         The return value (any valid payload, up to 64 KiB of JSON) is the job's result, available to operators and
         through `outbox.jobs.state`. Changes in the session's database take effect once. External effects, such as
         emails or charges, may repeat if the process dies before the commit: use the job's ID as an idempotency key.
 
+        A handler that takes only the job, ``handler(job)``, runs without a transaction and at least once.
+
         Raises:
-            SettingsError: As for `on`, or the consumer reads topics.
+            SettingsError: As for `on`, the consumer reads topics, or `raw` is set for a handler without a session.
         """
         return self._register("job", type, retry, timeout_seconds, raw=raw)
 
@@ -225,6 +247,45 @@ class Consumer:
 
         return register if function is None else register(function)
 
+    def around(self, function: W) -> W:
+        """Register the wrapper of every handler call: ``wrapper(event, session)``, which yields once.
+
+        It may also return a context manager. It is synchronous, and receives a synchronous Session even for async and
+        raw handlers, or None if the handler has no transaction. For a batch handler, `event` is the list. The handler's
+        exception is raised at the ``yield``; the wrapper can replace it, but cannot suppress it.
+
+        Raises:
+            SettingsError: The consumer already has a wrapper, or the function is async or takes other arguments.
+        """
+        self._check_context_function("around", self.wrapper, function, ("event", "session"), allow_async=False)
+        self.wrapper = function
+        self._handlers = {type: replace(handler, around=function) for type, handler in self._handlers.items()}
+        return function
+
+    def lifespan(self, function: L) -> L:
+        """Register start-up and shutdown code for each worker process: a function without arguments that yields once.
+
+        It may be async, or return a context manager. It starts before the first handler call, on the handlers' event
+        loop if it is async, and resumes when the process's last worker for this consumer has stopped.
+
+        Raises:
+            SettingsError: The consumer already has a lifespan, or the function takes arguments.
+        """
+        self._check_context_function("lifespan", self.lifespan_function, function, (), allow_async=True)
+        self.lifespan_function = function
+        return function
+
+    def _check_context_function(
+        self, method: str, existing: object, function: Any, parameters: tuple[str, ...], *, allow_async: bool
+    ) -> None:
+        try:
+            if existing is not None:
+                raise SettingsError("is the second one; a consumer has only one, so combine them")
+            check_context_function(function, parameters, allow_async=allow_async)
+        except SettingsError as error:
+            name = getattr(function, "__qualname__", function)
+            raise SettingsError(f"consumer {self.name}: the {method} function, {name}, {error}") from None
+
     def _register(
         self,
         method: str,
@@ -234,7 +295,7 @@ class Consumer:
         *,
         order: Order = Order.ANY,
         raw: bool = False,
-    ) -> Callable[[F], F]:
+    ) -> Callable[[J], J]:
         self._check_type(type)
         if (method == "job") != self.has_queues:
             raise SettingsError(
@@ -251,12 +312,15 @@ class Consumer:
             self._warn_of_pattern(type)
         retry = self._check_retry(retry) or self.retry
 
-        def register(function: F) -> F:
+        def register(function: J) -> J:
             if type in self._handlers or type in self._ignored:
                 raise SettingsError(f"consumer {self.name}: {type!r} already has a handler or is ignored")
             try:
-                asynchronous = is_asynchronous(function, raw)
-                payload = payload_of(function, method == "on_batch")
+                transactional = method != "job" or takes_session(function)
+                if raw and not transactional:
+                    raise SettingsError("takes only the job, so raw=True has no effect: take (job, connection)")
+                asynchronous = is_asynchronous(function, raw, transactional)
+                payload = payload_of(function, method == "on_batch", transactional)
             except SettingsError as error:
                 name = getattr(function, "__qualname__", function)
                 raise SettingsError(
@@ -264,8 +328,9 @@ class Consumer:
                 ) from error.__cause__
             session = self.session_config.with_class(session_annotation(function))
             self._handlers[type] = Registered(
-                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session
-            )
+                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session,
+                transactional=transactional, around=self.wrapper,
+            )  # fmt: skip
             return function
 
         return register

@@ -30,7 +30,7 @@ else:
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 
 
-def is_asynchronous(function: object, raw: bool) -> bool:
+def is_asynchronous(function: object, raw: bool, transactional: bool = True) -> bool:
     """Return whether calling the function creates a coroutine.
 
     Raises:
@@ -45,12 +45,46 @@ def is_asynchronous(function: object, raw: bool) -> bool:
         return False
     if raw:
         raise SettingsError("is async and cannot use raw=True: the transaction's psycopg connection is blocking")
-    if find_spec("greenlet") is None:
+    if transactional and find_spec("greenlet") is None:
         raise SettingsError("is async and requires greenlet (pip install greenlet)")
     return True
 
 
-def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
+def takes_session(function: Callable[..., object]) -> bool:
+    """Return False if a job handler can be called with the job alone, and not with a session as well."""
+    return _accepts(function, 2) or not _accepts(function, 1)
+
+
+def check_context_function(function: Callable[..., object], parameters: tuple[str, ...], *, allow_async: bool) -> None:
+    """Check a function that must yield once or return a context manager.
+
+    Raises:
+        SettingsError: It cannot do so, or does not take `parameters`.
+    """
+    if not callable(function):
+        raise SettingsError("cannot be called")
+    inner = inspect.unwrap(function)
+    if not allow_async and (inspect.isasyncgenfunction(inner) or inspect.iscoroutinefunction(inner)):
+        raise SettingsError("is async: use a plain `def`, which wraps both synchronous and async handlers")
+    if inspect.iscoroutinefunction(function):
+        raise SettingsError("must yield once")
+    if not _accepts(function, len(parameters)):
+        raise SettingsError(f"must take ({', '.join(parameters)})" if parameters else "must take no arguments")
+
+
+def _accepts(function: Callable[..., object], count: int) -> bool:
+    try:
+        signature = _signature(function)
+    except (TypeError, ValueError):  # some builtins have no signature
+        return True
+    try:
+        signature.bind(*[None] * count)
+    except TypeError:
+        return False
+    return True
+
+
+def payload_of(function: Callable[..., object], batch: bool, transactional: bool = True) -> Payload | None:
     """Return the payload type from a handler's annotation, or None if it specifies none.
 
     Raises:
@@ -64,9 +98,10 @@ def payload_of(function: Callable[..., object], batch: bool) -> Payload | None:
         return None
     expected = "(events, session)" if batch else "(event, session)"
     try:
-        signature.bind(None, None)
+        signature.bind(*[None] * (2 if transactional else 1))
     except TypeError as error:
-        raise SettingsError(f"must take two positional arguments, {expected}: {error}") from None
+        hint = "; only job handlers may omit the session" if _accepts(function, 1) else ""
+        raise SettingsError(f"must take two positional arguments, {expected}: {error}{hint}") from None
     first = next(iter(signature.parameters.values()))
     if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
         return None

@@ -13,7 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from functools import cache
+from typing import Any, NoReturn, TypeVar
 
 import psycopg
 from psycopg.adapt import AdaptersMap
@@ -25,6 +26,7 @@ from consumer.processing.guard import guarded_cursor
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 
 _log = logging.getLogger("consumer.django")
+_T = TypeVar("_T")
 
 #: Interval between attempts to identify an unreachable alias.
 _RETRY_SECONDS = 30.0
@@ -42,6 +44,49 @@ class AliasConfig:
 Aliases = Mapping[str, AliasConfig | None]
 
 current_scope: ContextVar[DjangoScope | None] = ContextVar("django_scope", default=None)
+#: The connections that Django has opened for the current async call without a transaction.
+_opened: ContextVar[list[object]] = ContextVar("django_connections")
+
+
+def is_configured() -> bool:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)  # another thread may be importing it
+    return settings is not None and bool(settings.configured)
+
+
+class RequestCycle:
+    """A context that closes this thread's broken and expired connections on entry and exit, as a request does."""
+
+    def __enter__(self) -> None:
+        from django.db import connections
+
+        for connection in connections.all(initialized_only=True):
+            if not connection.in_atomic_block:  # a TestCase's transaction
+                connection.close_if_unusable_or_obsolete()
+
+    def __exit__(self, *_: object) -> None:
+        self.__enter__()
+
+
+async def as_async_request(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Await `call` like an ASGI request: if it uses the ORM, it gets a thread and connections, which end with it."""
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from django.db import connections
+
+    _track_connections()
+    _opened.set(opened := list[object]())
+    async with ThreadSensitiveContext():
+        try:
+            return await call()
+        finally:
+            if opened:
+                await sync_to_async(connections.close_all)()
+
+
+@cache
+def _track_connections() -> None:
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(lambda connection, **_: _opened.get([]).append(connection), weak=False)
 
 
 class AliasFinder:
@@ -53,8 +98,7 @@ class AliasFinder:
 
     def find(self, raw: Connection) -> Aliases | None:
         """Return the aliases, or None if Django is not configured. `raw` must be idle."""
-        conf = sys.modules.get("django.conf")
-        if conf is None or not conf.settings.configured:
+        if not is_configured():
             return None
         if self._aliases is None or (None in self._aliases.values() and time.monotonic() >= self._retry_at):
             self._aliases, self._retry_at = self._probe(raw), time.monotonic() + _RETRY_SECONDS

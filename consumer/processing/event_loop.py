@@ -1,119 +1,111 @@
-"""Run ``async def`` handlers: one event loop per thread, and an AsyncSession in the consumer's transaction.
-
-The AsyncSession uses the transaction's blocking connection, so the loop pauses during each statement. No other handler
-is delayed, because the loop runs one at a time.
-"""
+"""The process's event loop, which runs in a daemon thread and serves all workers and consumers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import logging
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import cache
-from typing import Any, NoReturn
+import queue
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
 
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+_log = logging.getLogger("consumer.worker")
+_T = TypeVar("_T")
 
-from consumer.processing.sessions import most_derived
-from outbox.errors import HandlerMisuse
-
-#: Time allowed for a handler's leftover tasks to finish once they are cancelled.
-_CANCEL_SECONDS = 5.0
-
-
-class AsyncHandlerSession(AsyncSession):
-    """An AsyncSession over a handler's Session."""
-
-    async def execute(self, *arguments: Any, **options: Any) -> Any:
-        """Execute a statement. The inherited method requires an async driver's cursor."""
-        return await self.run_sync(lambda session: session.execute(*arguments, **options))
-
-    async def exec(self, *arguments: Any, **options: Any) -> Any:
-        """SQLModel's counterpart of `execute`."""
-        return await self.run_sync(lambda session: session.exec(*arguments, **options))  # type: ignore[attr-defined]  # SQLModel only
-
-    async def connection(self, *_: object, **__: object) -> NoReturn:
-        raise HandlerMisuse(
-            "an async handler's session has no AsyncConnection: execute with the session itself, or get the Connection "
-            "with session.run_sync(lambda session: session.connection())"
-        )
+#: Creates the tasks that start in the current context, in place of `asyncio.Task`.
+task_factory: contextvars.ContextVar[Callable[..., asyncio.Task[Any]]] = contextvars.ContextVar(
+    "task_factory", default=asyncio.Task
+)
 
 
-def async_session(classes: tuple[type, ...], session: Session) -> Any:
-    """Wrap `session` in an AsyncSession that derives from `classes`."""
-    return _async_class(classes)(sync_session_class=lambda **_: session)
-
-
-@cache
-def _async_class(classes: tuple[type, ...]) -> type:
-    return type("AsyncHandlerSession", most_derived(AsyncHandlerSession, *classes), {})
-
-
-class HandlerLoop:
-    """This thread's event loop, created on first use."""
-
+class _LoopThread:
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = 0
+        self.loop = asyncio.new_event_loop()
+        self.loop.set_task_factory(_create_task)
+        self._borrowers: queue.SimpleQueue[tuple[threading.Event, threading.Event]] = queue.SimpleQueue()
+        self._borrowing = threading.Lock()
+        thread = threading.Thread(target=self._run, name="handler event loop", daemon=True)
+        contextvars.Context().run(thread.start)
 
-    def task(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[object]:
-        """Create the task for one handler call, to be passed to `run`."""
-        if self._loop is None or self._process != os.getpid():  # a forked child must not share its parent's selector
-            self._loop, self._process = asyncio.new_event_loop(), os.getpid()
-        return self._loop.create_task(_without_leftovers(call), context=contextvars.copy_context())
+    def _run(self) -> None:
+        while True:
+            try:
+                self.loop.run_forever()
+            except BaseException as error:  # asyncio lets a task's SystemExit end the loop, which others still need
+                _log.debug("a task raised %s; the event loop continues", type(error).__name__)
+            if not self._borrowers.empty():
+                stopped, returned = self._borrowers.get()
+                stopped.set()
+                returned.wait()
 
-    def run(self, task: asyncio.Task[object]) -> object:
-        """Run the task to completion and return its result."""
-        loop = task.get_loop()
-        try:
-            return loop.run_until_complete(task)
-        finally:
-            if asyncio.all_tasks(loop):  # they would resume during the next event's transaction
-                self.close()
+    @contextmanager
+    def borrowed(self) -> Iterator[asyncio.AbstractEventLoop]:
+        stopped, returned = threading.Event(), threading.Event()
 
-    def run_hook(self, hook: Callable[[], object], timeout_seconds: float | None) -> None:
-        """Call a synchronous hook on the loop, and wait for the tasks that it starts."""
+        def stop() -> None:
+            self._borrowers.put((stopped, returned))
+            self.loop.stop()
 
-        async def call() -> None:
-            hook()
-            async with asyncio.timeout(timeout_seconds):
-                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
-
-        self.run(self.task(call))
-
-    def close(self) -> None:
-        """Close the loop, abandoning any unfinished tasks."""
-        if self._loop is not None:
-            self._loop.close()
-            self._loop = None
-
-
-def cancel(task: asyncio.Task[object]) -> None:
-    """Cancel a task from another thread."""
-    with suppress(RuntimeError):  # its loop is closed
-        task.get_loop().call_soon_threadsafe(task.cancel)
+        with self._borrowing:
+            try:
+                self.loop.call_soon_threadsafe(stop)
+                stopped.wait()
+                yield self.loop
+            finally:
+                returned.set()
 
 
-async def _without_leftovers(call: Callable[[], Awaitable[object]]) -> object:
+_lock = threading.Lock()
+_current: _LoopThread | None = None
+#: Loops inherited through a fork. Finalizing one would remove descriptors from the parent's selector.
+_inherited: list[_LoopThread | None] = []
+
+
+def process_loop() -> asyncio.AbstractEventLoop:
+    """Return this process's event loop, starting it on first use. It runs until the process exits."""
+    return _loop_thread().loop
+
+
+def is_on_loop() -> bool:
+    """Return whether the calling thread is running the process's event loop."""
     try:
-        result = await call()
-    finally:
-        for _ in range(2):  # asyncio closes abandoned generators in tasks: one iteration creates them, one runs them
-            await asyncio.sleep(0)
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
-            task.cancel()
-        if left:
-            await asyncio.wait(left, timeout=_CANCEL_SECONDS)
-        for task in left:
-            if task.done() and not task.cancelled():
-                task.exception()  # retrieved, so that asyncio does not log it
-    if left:
-        raise HandlerMisuse(
-            f"the handler has left {len(left)} of its tasks running, which were cancelled: "
-            "await them, or use a TaskGroup"
-        )
-    return result
+        return _current is not None and asyncio.get_running_loop() is _current.loop
+    except RuntimeError:
+        return False
+
+
+def run_on_loop(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    """Run a coroutine on the loop, in a copy of the current context, and wait for its result."""
+    return asyncio.run_coroutine_threadsafe(coroutine, process_loop()).result()
+
+
+def run_in_this_thread(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    """Like `run_on_loop`, but the calling thread runs the loop meanwhile. For objects that are bound to a thread."""
+    with _loop_thread().borrowed() as loop:
+        return loop.run_until_complete(coroutine)
+
+
+def _loop_thread() -> _LoopThread:
+    global _current
+    if _current is None:
+        with _lock:
+            _current = _current or _LoopThread()
+    return _current
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    context = options.get("context")
+    create = task_factory.get() if context is None else context.get(task_factory, asyncio.Task)
+    return create(coroutine, loop=loop, **options)
+
+
+def _reset_after_fork() -> None:
+    global _current, _lock
+    _inherited.append(_current)
+    _current, _lock = None, threading.Lock()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)

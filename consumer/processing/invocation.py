@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import os
+import contextvars
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -13,12 +12,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import psycopg
 import sqlalchemy
-from psycopg import sql
 
 from consumer.handlers import Consumer, Execute, Registered
-from consumer.processing import sessions
+from consumer.processing import sessions, timeouts
+from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
 from consumer.processing.django_orm import Aliases, DjangoScope
-from consumer.processing.errors import brief
+from consumer.processing.event_loop import run_on_loop
 from consumer.processing.flask_sessions import refuse_lost_work
 from consumer.processing.guard import Guard
 from consumer.processing.other_connections import OtherConnections
@@ -26,14 +25,14 @@ from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.pipeline import Statement
 from consumer.processing.text_statements import driver_sql
 from consumer.processing.timeouts import HandlerWatchdog
-from outbox.envelope import Envelope, encode_json
-from outbox.errors import HandlerMisuse, SettingsError
+from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
 
 if TYPE_CHECKING:
-    from consumer.processing.event_loop import HandlerLoop
+    from consumer.processing.async_session import HandlerLoop
 
 _T = TypeVar("_T")
-_MAX_RESULT_BYTES = 64 << 10
 
 
 class _ThreadResources(threading.local):
@@ -66,7 +65,9 @@ class Invocation:
         self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
         self._django = None if django is None else DjangoScope(raw, django)
         self._session: sessions.HandlerSession | None = None
-        self._may_defer = may_defer and handler.timeout_seconds is None  # the time-out must cover the statement
+        # The time-out and the wrapper must cover the statement.
+        self._may_defer = may_defer and handler.timeout_seconds is None and handler.around is None
+        self._hook_context: contextvars.Context | None = None
 
     @property
     def deferred(self) -> Statement | None:
@@ -97,14 +98,20 @@ class Invocation:
         """
         handler, scoped = self._handler, self._handler.session.scoped
         self._overdue = overdue
+        if not handler.transactional:
+            if handler.asynchronous:
+                return run_on_loop(call_without_transaction_async(handler, events[0], overdue))
+            return call_without_transaction(handler, events[0], overdue)
+        argument = list(events) if handler.batch else events[0]
         others = OtherConnections(handler.function, events[0].type, self._connection)
         lost_work = refuse_lost_work(others.uncommitted)
-        with self._guard or nullcontext(), _Contained(), self._django or nullcontext(), others, lost_work:
-            if scoped or not handler.raw:
+        with self._guard or nullcontext(), Contained(), self._django or nullcontext(), others, lost_work:
+            if scoped or handler.around or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
             with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():
-                call, cancel = self._prepare(list(events) if handler.batch else events[0])
-                return self._within_timeout(lambda: self._finish(call(), is_job), cancel)
+                if handler.around:
+                    return in_own_context(partial(self._call_wrapped, argument, is_job))
+                return self._call(argument, is_job)
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
@@ -119,11 +126,26 @@ class Invocation:
         errors = []
         for hook in hooks:
             try:
-                with _Contained():
-                    self._within_timeout(hook)
+                with Contained():
+                    self._within_timeout(partial(self._hook_context.run, hook) if self._hook_context else hook)
             except Exception as error:
                 errors.append(error)
         return errors
+
+    def _call_wrapped(self, argument: object, is_job: bool) -> JobResult:
+        session, wrapper = self._session, self._handler.around
+        assert session is not None
+        assert wrapper is not None
+        with Wrapped(wrapper, argument, session), Contained():
+            self._hook_context = contextvars.copy_context()
+            result = self._call(argument, is_job)
+            sessions.mark_committed(session)
+        self._prepare_commit()  # for the wrapper's own changes
+        return result
+
+    def _call(self, argument: object, is_job: bool) -> JobResult:
+        call, cancel = self._prepare(argument)
+        return self._within_timeout(lambda: self._finish(call(), is_job), cancel)
 
     def _within_timeout(self, work: Callable[[], _T], cancel: Callable[[], object] = lambda: None) -> _T:
         if self._handler.timeout_seconds is None:
@@ -141,7 +163,7 @@ class Invocation:
         handler = self._handler
         if not (handler.asynchronous and self._session):
             return partial(handler.function, argument, self._target), lambda: None
-        from consumer.processing import event_loop  # requires greenlet, which is optional
+        from consumer.processing import async_session as event_loop  # requires greenlet, which is optional
 
         session = event_loop.async_session(handler.session.async_classes, self._session)
         call: Any = partial(handler.function, argument, session)
@@ -157,13 +179,18 @@ class Invocation:
             self._execute_last(result)
             result = None
         elif result is not None:
-            _refuse_unexecuted(result)
-        if session:
+            refuse_unexecuted(result)
+        if session and self._handler.around:  # the wrapper may still use the transaction
             sessions.before_commit(session)
-        encoded = _encode_result(result) if is_job and result is not None else NO_RESULT
-        if guard and not self._connection.in_nested_transaction():
+        else:
+            self._prepare_commit()
+        return encode_result(result) if is_job and result is not None else NO_RESULT
+
+    def _prepare_commit(self) -> None:
+        if self._session:
+            sessions.before_commit(self._session)
+        if self._guard and not self._connection.in_nested_transaction():
             self._connection.commit()  # runs the engine's hooks; the guard suppresses the driver's commit
-        return encoded
 
     def _execute_last(self, last: Execute) -> None:
         guard, session, is_raw = self._guard, self._session, self._handler.raw
@@ -200,50 +227,4 @@ def close_thread() -> None:
         if resource:
             resource.close()
     _thread.loop = _thread.watchdog = None
-
-
-class _Contained:
-    """Turns whatever user code raises, except KeyboardInterrupt, into an ordinary exception.
-
-    Contexts around user code are classes: `contextlib.contextmanager` fails on exceptions that are frozen dataclasses.
-    """
-
-    def __enter__(self) -> None:
-        self._process = os.getpid()
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if self._process != os.getpid():  # a child forked by the handler must not use its parent's connections
-            code = error.code if isinstance(error, SystemExit) else error
-            os._exit(code if isinstance(code, int) else int(code is not None))
-        if not (error is None or isinstance(error, Exception | KeyboardInterrupt)):
-            raise HandlerMisuse(f"the handler raised {type(error).__name__}, which would end the process") from error
-
-
-def _encode_result(result: object) -> JobResult:
-    """Encode a job's result. A result that cannot be stored does not fail the job, whose work is done."""
-    try:
-        encoded = encode_json(result, "result")
-    except Exception as error:
-        return JobResult(note=f"the result was not stored: {brief(error)}")
-    if len(encoded) > _MAX_RESULT_BYTES:
-        note = f"the result was not stored: {len(encoded):,} bytes of JSON, more than {_MAX_RESULT_BYTES:,}"
-        return JobResult(note=note)
-    return JobResult(encoded)
-
-
-def _refuse_unexecuted(result: object) -> None:
-    """Reject a returned statement, coroutine or generator: the event would count as applied without its effect."""
-    first = next(iter(result), None) if isinstance(result, tuple | list) else result
-    if isinstance(first, sqlalchemy.Executable | sql.Composable):
-        raise HandlerMisuse(
-            "the handler returned a statement without executing it: execute it, or return "
-            "consumer.Execute(statement, parameters)"
-        )
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
-    elif not inspect.isawaitable(result) and not inspect.isasyncgen(result):
-        return
-    raise HandlerMisuse(
-        f"the handler returned a {type(result).__name__}, which is never run: register an `async def` function "
-        "directly; generators cannot be handlers"
-    )
+    timeouts.close_watchdog()

@@ -136,6 +136,11 @@ def before_commit(session: HandlerSession) -> None:
         raise HandlerMisuse(ROLLED_BACK if session._work_discarded else ABORTED)
 
 
+def mark_committed(session: HandlerSession) -> None:
+    """Record that `before_commit` has flushed all work, so that closing the Session now discards nothing."""
+    session._commit_called, session._may_have_written = True, False
+
+
 def has_after_commit_hooks(session: Session) -> bool:
     return bool(session.dispatch.after_commit or session.dispatch.after_transaction_end)
 

@@ -1,8 +1,8 @@
 """Enforce handler timeouts.
 
-At the deadline, a watchdog thread cancels the running PostgreSQL statement, cancels an async handler's task, and raises
-`_Interrupt` in the worker thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the
-`overdue` callback handles that case.
+At the deadline, a watchdog thread cancels the running PostgreSQL statement and raises `_Interrupt` in the worker
+thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the `overdue` callback handles that
+case. `async_calls` applies the same steps to async handlers.
 
 `_Interrupt` can arrive between any two bytecode instructions, which requires three precautions:
 
@@ -43,9 +43,9 @@ _log = logging.getLogger("consumer.timeouts")
 T = TypeVar("T")
 
 #: Interval between attempts to interrupt the handler.
-_TICK_SECONDS = 0.02
+TICK_SECONDS = 0.02
 #: Delay before raising again, in case the exception was discarded. Skipped while it is being handled.
-_REPEAT_SECONDS = 1.0
+REPEAT_SECONDS = 1.0
 #: Poll interval while the worker waits for the watchdog to finish.
 _RELEASE_POLL_SECONDS = 0.001
 #: Timeout for a PostgreSQL cancel request.
@@ -65,13 +65,13 @@ if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
         after_in_child=_inspection_lock.release,
     )
 #: Code that an asynchronous exception could leave in an inconsistent state.
-_UNINTERRUPTIBLE_FILES = (
+_uninterruptible_files = [
     __file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
     str(Path(os.__file__).parent / "asyncio") + os.sep,
     str(Path(os.__file__).parent / "selectors.py"),
     "<frozen importlib",
-)
+]
 _UNINTERRUPTIBLE_FUNCTIONS = frozenset(
     ["acquire", "release", "__enter__", "__exit__", "_acquire_restore", "_release_save", "_acquireLock", "_releaseLock"]
 )
@@ -94,7 +94,7 @@ class _TimedCall:
 
     seconds: float
     deadline: float
-    raw: psycopg.Connection[Any]
+    raw: psycopg.Connection[Any] | None
     on_timeout: Callable[[], object]
     overdue: Callable[[], object]
     winner: dict[str, str] = field(default_factory=dict)
@@ -117,9 +117,10 @@ class HandlerWatchdog:
         self,
         work: Callable[[], T],
         seconds: float,
-        raw: psycopg.Connection[Any],
+        raw: psycopg.Connection[Any] | None,
         on_timeout: Callable[[], object],
         overdue: Callable[[], object],
+        deadline: float | None = None,
     ) -> T:
         """Call `work` and return its result.
 
@@ -128,6 +129,7 @@ class HandlerWatchdog:
             raw: The connection that `work` uses.
             on_timeout: Called by the watchdog at the deadline, to cancel work that `_Interrupt` cannot reach.
             overdue: Called by the watchdog if `work` continues for another `seconds` (at least 5).
+            deadline: By `time.monotonic`, if part of `seconds` has already been used.
 
         Raises:
             HandlerTimeout: The deadline passed, regardless of what `work` then returned or raised.
@@ -136,7 +138,7 @@ class HandlerWatchdog:
         if self._thread is None or not self._thread.is_alive():  # first use, or after a fork
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
-        call = _TimedCall(seconds, time.monotonic() + seconds, raw, on_timeout, overdue)
+        call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, on_timeout, overdue)
         # _Interrupt can arrive anywhere in this block, but infrequently, and never after _end has completed.
         try:
             try:
@@ -152,10 +154,10 @@ class HandlerWatchdog:
         except BaseException as error:
             self._end_despite_interrupts(call)
             if "time" in call.winner.values():
-                raise _timeout(call) from error
+                raise timeout_error(seconds) from error
             raise
         if "time" in call.winner.values():
-            raise _timeout(call)
+            raise timeout_error(seconds)
         return result
 
     def close(self) -> None:
@@ -172,8 +174,7 @@ class HandlerWatchdog:
             self._wake.put(True)
             while not call.released:
                 time.sleep(_RELEASE_POLL_SECONDS)
-            _raise_in(self._worker, None)
-            _release_logging_locks()
+            discard_interrupt()
 
     def _end_despite_interrupts(self, call: _TimedCall) -> None:
         while True:
@@ -210,41 +211,86 @@ class HandlerWatchdog:
         if call.winner.setdefault("first", "time") == "end":
             return
         try:
-            _call_hook(call.on_timeout)
-            overdue_at, interrupt_at = time.monotonic() + max(call.seconds, _GRACE_SECONDS), 0.0
+            call_hook(call.on_timeout)
+            overdue_at, interrupt_at = time.monotonic() + grace_seconds(call.seconds), 0.0
             while not call.ended:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
-                if time.monotonic() >= interrupt_at and self._interrupt():
-                    interrupt_at = time.monotonic() + _REPEAT_SECONDS
-                _cancel_statement(call.raw)
-                self._sleep(_TICK_SECONDS)
+                if time.monotonic() >= interrupt_at and interrupt(self._worker):
+                    interrupt_at = time.monotonic() + REPEAT_SECONDS
+                cancel_statement(call.raw)
+                self._sleep(TICK_SECONDS)
                 if time.monotonic() >= overdue_at and not call.ended:
                     overdue_at = math.inf
-                    _call_hook(call.overdue)
+                    call_hook(call.overdue)
         finally:
             call.released = True
 
-    def _interrupt(self) -> bool:
-        """Raise _Interrupt in the worker thread if that is currently safe. Return whether it was raised."""
-        frame = _inspect_threads(sys._current_frames).get(self._worker)
-        if frame is None or _is_uninterruptible(frame) or _is_handling_interrupt(self._worker):
-            return False
-        _raise_in(self._worker, _Interrupt)
-        return True
+
+class _PerThread(threading.local):
+    watchdog: HandlerWatchdog | None = None
 
 
-def _call_hook(hook: Callable[[], object]) -> None:
+_thread = _PerThread()
+
+
+def within(
+    seconds: float | None,
+    work: Callable[[], T],
+    raw: psycopg.Connection[Any] | None,
+    overdue: Callable[[], object],
+    deadline: float | None = None,
+) -> T:
+    """Call `work` under this thread's watchdog, or directly if `seconds` is None. See `HandlerWatchdog.run`."""
+    if seconds is None:
+        return work()
+    watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
+    return watchdog.run(work, seconds, raw, lambda: None, overdue, deadline)
+
+
+def close_watchdog() -> None:
+    """Stop this thread's watchdog."""
+    if _thread.watchdog:
+        _thread.watchdog.close()
+        _thread.watchdog = None
+
+
+def never_interrupt(file: str) -> None:
+    """Defer interrupts while a thread executes code from this file."""
+    _uninterruptible_files.append(file)
+
+
+def interrupt(thread: int) -> bool:
+    """Raise _Interrupt in a thread if that is currently safe. Return whether it was raised."""
+    frame = _inspect_threads(sys._current_frames).get(thread)
+    if frame is None or _is_uninterruptible(frame) or _is_handling_interrupt(thread):
+        return False
+    _raise_in(thread, _Interrupt)
+    return True
+
+
+def discard_interrupt() -> None:
+    """Clear this thread's pending interrupt, and release the logging locks that an earlier one left held."""
+    _raise_in(threading.get_ident(), None)
+    _release_logging_locks()
+
+
+def call_hook(hook: Callable[[], object]) -> None:
     try:
         hook()
     except Exception:
         _log.exception("a step in interrupting a timed-out handler failed; the handler may keep running")
 
 
-def _timeout(call: _TimedCall) -> HandlerTimeout:
-    return HandlerTimeout(f"the handler exceeded timeout_seconds={call.seconds:g}")
+def timeout_error(seconds: float) -> HandlerTimeout:
+    return HandlerTimeout(f"the handler exceeded timeout_seconds={seconds:g}")
 
 
-def _cancel_statement(raw: psycopg.Connection[Any]) -> None:
+def grace_seconds(timeout_seconds: float) -> float:
+    """Return the time that a handler has to exit after its deadline."""
+    return max(timeout_seconds, _GRACE_SECONDS)
+
+
+def cancel_statement(raw: object) -> None:
     """Cancel the handler's statement. No ledger statement runs on the connection at this point."""
     try:
         # A Rehearsal may use another driver.
@@ -271,7 +317,7 @@ def _inspect_threads(inspect: Callable[[], T]) -> T:
 def _is_uninterruptible(frame: FrameType) -> bool:
     """Return whether an asynchronous exception in this frame could corrupt state or be discarded."""
     if frame.f_code.co_name in _UNINTERRUPTIBLE_FUNCTIONS or frame.f_code.co_filename.startswith(
-        _UNINTERRUPTIBLE_FILES
+        tuple(_uninterruptible_files)
     ):
         return True
     at: FrameType | None = frame

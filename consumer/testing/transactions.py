@@ -20,6 +20,7 @@ from consumer.processing.django_orm import AliasFinder
 from consumer.processing.errors import brief
 from consumer.processing.guard import ENDED
 from consumer.processing.invocation import Invocation, execute
+from consumer.processing.planning import Unit
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import capture_events
 from outbox.envelope import (
@@ -47,9 +48,10 @@ class SessionTransactions:
         self._unreleased: SessionTransaction | None = None
         self.committed_events: list[Event] = []
 
-    def begin(self, _unit: object) -> None:
+    def begin(self, unit: Unit) -> None:
         self.close()
-        given = self._factory()
+        handler = unit[0].handler
+        given: Any = None if handler and not handler.transactional else self._factory()
         given = given() if isinstance(given, scoped_session) else given
         if type(given).__name__.startswith("Async"):
             raise SettingsError("session: must create a Session, not an AsyncSession; it is wrapped for async handlers")
@@ -124,6 +126,8 @@ class SessionTransactions:
 
     def _adapted(self, handler: Registered) -> Registered:
         """Return the handler, wrapped to receive the stand-in if there is one."""
+        if not handler.transactional:
+            return handler
         if not self._is_stand_in:
             if handler.raw and not isinstance(self.raw, psycopg.Connection):
                 raise SettingsError("a handler with raw=True needs a session that uses psycopg, or a mock session")
@@ -137,4 +141,5 @@ class SessionTransactions:
             execute(result, given)
             return None
 
-        return replace(handler, function=function)
+        wrapper = handler.around
+        return replace(handler, function=function, around=wrapper and (lambda event, _: wrapper(event, given)))

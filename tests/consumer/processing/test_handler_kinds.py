@@ -271,7 +271,7 @@ def test_handler_error_takes_precedence(call: CallHandler) -> None:
 def test_uncancellable_tasks_never_reach_the_next_handler(
     call: CallHandler, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from consumer.processing import event_loop as loops
+    from consumer.processing import async_session as loops
 
     monkeypatch.setattr(loops, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []
