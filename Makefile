@@ -8,7 +8,7 @@ WORKERS ?= --numprocesses=4 --dist=loadgroup
 READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures test test-long check lint types audit docs docs-serve pictures reference bench bench-full behaviour bench-publish bench-guard soak fire crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve pictures reference bench bench-full behaviour bench-publish bench-guard soak fire crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -29,13 +29,16 @@ failures: $(READY)  ## compare a naive implementation with this one in classic f
 	@$(BIN)/python -m examples.failures $(ARGS)
 
 # Without cached bytecode, every worker and subprocess compiles its imports again.
-test test-long: export PYTHONDONTWRITEBYTECODE =
+test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
 
-test: $(READY)  ## run the tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
+test: $(READY)  ## run the quick tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## run the slow tests: soak, clusters, poolers, standbys, browser (about 15 minutes)
-	@$(BIN)/python -m pytest -m 'long and not matrix' $(WORKERS) $(ARGS)
+test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants (about 10 minutes)
+	@$(BIN)/python -m pytest -m 'not extended' $(WORKERS) $(ARGS)
+
+test-long: $(READY)  ## run every test, including extended variants (about 20 minutes)
+	@$(BIN)/python -m pytest -m '' $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports --no-cache
@@ -99,7 +102,6 @@ sabotage: $(READY)  ## break the code on purpose and check that soak, crash poin
 
 matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (20 minutes)
 	@$(BIN)/python -m tests.proof.matrix $(ARGS)
-	$(if $(ARGS),,@$(BIN)/python -m pytest -m matrix $(WORKERS))
 
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -146,13 +146,31 @@ def own_bouncer() -> Iterator[Callable[..., Bouncer]]:
         yield start
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "extended: a slower variant of a test in CI; run only by `make test-long`")
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("extended"):
+        item.add_marker(pytest.mark.long)
     if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(_LONG_TIMEOUT_SECONDS))
 
 
-def pytest_collection_finish() -> None:
-    gc.freeze()  # full collections would otherwise rescan every imported module and collected test
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the long tests first, so that the workers finish together."""
+    items.sort(key=lambda item: item.get_closest_marker("long") is None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from rescanning every imported module and collected test."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -14,7 +14,12 @@ from outbox.embedded import ValkeyServer
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "scenario", ["Relay killed after publishing", "Consumer killed after its COMMIT", "Redis restarts empty"]
+    "scenario",
+    [
+        "Relay killed after publishing",
+        pytest.param("Consumer killed after its COMMIT", marks=pytest.mark.extended),
+        pytest.param("Redis restarts empty", marks=pytest.mark.extended),
+    ],
 )
 def test_outcome_matches_the_recorded_one(
     database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch, scenario: str

@@ -13,6 +13,7 @@ from tests.support.waiting import fault_seconds
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.extended
 def test_o_62_valid_events_are_applied_once_and_poison_messages_are_dead_lettered(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

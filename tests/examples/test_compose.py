@@ -202,6 +202,7 @@ def test_stalled_relay_is_unhealthy(project: Project) -> None:
     wait_for(lambda: inside(*check) == "")
 
 
+@pytest.mark.extended
 def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: Project) -> None:
     workers = ("relay", "consumer")
     project.wait_healthy(*workers)
@@ -280,5 +281,6 @@ def relays(project: Project) -> int:
         return int(found.fetchall()[0][0])
 
 
+@pytest.mark.extended
 def test_the_demo_runs(project: Project) -> None:
     project.compose("--profile", "demo", "run", "-T", "--rm", "demo", timeout=400)

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from examples.failures import polling, runner
+from outbox.embedded import redis_servers
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.tagged_processes import TAG_VARIABLE, tagged_processes
-from tests.support.versions import each_server
 from tests.support.waiting import eventually
 
 COMMAND = [sys.executable, "-m", "examples.failures", "--server"]
@@ -45,8 +45,8 @@ SERVER_OUTCOMES = {
 pytestmark = pytest.mark.usefixtures("restore_process_state")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("server", each_server(others=pytest.mark.matrix))
+@pytest.mark.extended
+@pytest.mark.parametrize("server", sorted(redis_servers()))
 def test_scenarios_produce_expected_outcomes(server: str) -> None:
     expected, command = OUTCOMES | SERVER_OUTCOMES.get(server, {}), [*COMMAND, server]
     environment = os.environ | {"OUTBOX_LANES": "payments=4", "CONSUMER_SCHEMA": "other"}  # must be ignored
@@ -54,6 +54,13 @@ def test_scenarios_produce_expected_outcomes(server: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert parse_table(result.stdout.splitlines(), server) == expected
     assert f"All {len(expected)} " in result.stdout
+
+
+@pytest.mark.long
+def test_selected_scenario_produces_its_expected_outcome() -> None:
+    result = forkserver.run([*COMMAND, "valkey9", "--only", "ack-first"], cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert parse_table(result.stdout.splitlines(), "valkey9") == {"ack-first": OUTCOMES["ack-first"]}
 
 
 def parse_table(lines: list[str], name: str) -> dict[str, tuple[str, str]]:

@@ -77,7 +77,14 @@ class Writers:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("server", "kills"), [("valkey9", 6), ("redis8", 4), ("redis7", 4)])
+@pytest.mark.parametrize(
+    ("server", "kills"),
+    [
+        ("valkey9", 6),
+        pytest.param("redis8", 4, marks=pytest.mark.extended),
+        pytest.param("redis7", 4, marks=pytest.mark.extended),
+    ],
+)
 def test_guarantees_hold_under_combined_faults(
     database_url: str, own_valkey: Callable[..., ValkeyServer], server: str, kills: int
 ) -> None:

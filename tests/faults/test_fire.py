@@ -52,7 +52,8 @@ def assert_every_role_was_killed(tally: Counter[str]) -> None:
     assert min(tally[f"{role}s killed"] for role in ("producer", "worker", "scheduler", "relay")) > 0
 
 
-@pytest.mark.parametrize("server", SERVERS if FULL else ["valkey9", pytest.param("redis7", marks=pytest.mark.matrix)])
+@pytest.mark.extended
+@pytest.mark.parametrize("server", SERVERS if FULL else ["valkey9", "redis7"])
 def test_o_17_o_32_jobs_are_applied_once_and_never_early_despite_kills(
     database_url: str, own_valkey: Callable[..., ValkeyServer], server: str, tmp_path: Path
 ) -> None:
@@ -85,6 +86,7 @@ def assert_corruption_is_detected(run: KillRun, client: Any) -> None:
             client.delete(command[1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("server", SERVERS if FULL else ["redis8"])
 def test_o_17_o_32_jobs_survive_kills_on_a_cluster(database_url: str, server: str, tmp_path: Path) -> None:
     program = redis_servers().get(server) or missing(f"no {server}")

@@ -97,7 +97,7 @@ def test_o_60_payloads_of_any_length_are_delivered_byte_equal(harness: RelayHarn
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("reclaimed", [False, True], ids=["new", "reclaimed"])
+@pytest.mark.parametrize("reclaimed", [pytest.param(False, marks=pytest.mark.extended), True], ids=["new", "reclaimed"])
 def test_o_61_large_events_are_processed_in_bounded_memory(
     harness: RelayHarness, tmp_path: Path, reclaimed: bool
 ) -> None:

@@ -265,7 +265,7 @@ def credit_slowly(event: Envelope, session: Session) -> None:
         time.sleep(1.3)
 
 
-@pytest.mark.parametrize("pooled", [True, False], ids=["pooler", "direct"])
+@pytest.mark.parametrize("pooled", [True, pytest.param(False, marks=pytest.mark.extended)], ids=["pooler", "direct"])
 def test_o_79_idle_transaction_timeout_affects_only_the_slow_handler(
     harness: RelayHarness, database_url: str, bouncer: Bouncer, pooled: bool, tmp_path: Path
 ) -> None:

@@ -38,8 +38,7 @@ class BarrierCrashes(Sabotaged):
     with_faults = (BEFORE_BARRIER,)
 
 
-@pytest.mark.long
-@pytest.mark.matrix
+@pytest.mark.extended
 @pytest.mark.xdist_group("soak")  # each soak runs at least eight processes
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_invariant_holds_under_every_fault(kind: str) -> None:
@@ -47,7 +46,7 @@ def test_every_invariant_holds_under_every_fault(kind: str) -> None:
         run_each_fault_once(soak)
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_every_invariant_holds_through_a_restore_and_copies() -> None:
     with Restored() as soak:
@@ -62,7 +61,7 @@ def test_every_invariant_holds_on_a_cluster() -> None:
         run_each_fault_once(soak)
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_commits_lost_before_a_barrier_run_again() -> None:
     with BarrierCrashes(pooled=True) as soak:
@@ -92,7 +91,7 @@ def test_sabotage_applies_and_is_part_of_the_full_run(name: str) -> None:
     assert name in SABOTAGES
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "name", "fault"),
     [(BrokenConsumer, "forgets-duplicates", "flushes"), (BrokenRelay, "publishes-backwards", "scripts flushed")],

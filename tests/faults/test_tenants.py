@@ -88,7 +88,7 @@ class Tenant:
         return {row[0] for row in self._harness.db.execute(query)}
 
 
-@pytest.fixture(params=["two schemas", "two databases"])
+@pytest.fixture(params=["two schemas", pytest.param("two databases", marks=pytest.mark.extended)])
 def harnesses(
     request: pytest.FixtureRequest, empty_databases: Callable[[], str], redis_url: str
 ) -> Iterator[tuple[RelayHarness, RelayHarness]]:

@@ -90,7 +90,7 @@ def shape(url: str, name: str) -> list[Any]:
         return [sorted(map(repr, connection.execute(query, (name,)).fetchall())) for query in queries]
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_o_73_eight_processes_migrate_concurrently(empty_database_url: str) -> None:
     """The processes are reused, and the schema is dropped after each iteration."""
     with migrators(8) as processes, psycopg.connect(empty_database_url, autocommit=True) as connection:

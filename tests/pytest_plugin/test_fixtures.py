@@ -72,7 +72,7 @@ def databases(url: str) -> set[str]:
         return {name for (name,) in connection.execute("SELECT datname FROM pg_database")}
 
 
-@pytest.mark.parametrize("workers", ["0", pytest.param("2", marks=pytest.mark.long)])
+@pytest.mark.parametrize("workers", [pytest.param("0", marks=pytest.mark.extended), "2"])
 @pytest.mark.long
 def test_every_test_has_a_database_and_keys_of_its_own_on_the_given_servers(
     run: Run, own_valkey: Callable[..., object], postgres_url: str, workers: str, tmp_path: Path
@@ -94,7 +94,7 @@ def test_every_test_has_a_database_and_keys_of_its_own_on_the_given_servers(
         assert client.keys() == []
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_fixtures_accept_a_cluster_and_a_libpq_string(run: Run, postgres_url: str) -> None:
     server = " ".join(f"{key}={value}" for key, value in conninfo_to_dict(postgres_url).items())
     with Cluster(replicas=False) as cluster:
@@ -114,7 +114,7 @@ def test_servers_from_wheels_are_started_where_no_address_is_given(run: Run) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("where", ["not installed", pytest.param("refused", marks=pytest.mark.long)])
+@pytest.mark.parametrize("where", ["not installed", "refused"])
 def test_unavailable_server_skips_locally_and_fails_in_ci(run: Run, where: str) -> None:
     files = {"test_it.py": "def test_it(outbox_database_url): pass\n\ndef test_other(outbox_redis_url): pass\n"}
     if where == "refused":  # a closed port, with credentials that the message must not reveal

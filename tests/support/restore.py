@@ -19,7 +19,8 @@ BINARIES = {name: path for name, path in postgres_servers().items() if os.access
 #: Runs a test on every installed PostgreSQL version, on older ones as a long test. Other tests use the newest.
 every_version = pytest.mark.parametrize(
     "binaries",
-    [pytest.param(name, marks=() if name == max(BINARIES) else pytest.mark.long) for name in sorted(BINARIES)] or [""],
+    [pytest.param(name, marks=() if name == max(BINARIES) else pytest.mark.extended) for name in sorted(BINARIES)]
+    or [""],
     indirect=True,
 )
 

@@ -117,6 +117,7 @@ CONTRAST = """() => {
 }"""
 
 
+@pytest.mark.extended
 def test_pages_fit_a_phone_and_have_sufficient_contrast(browser: Browser, example_url: str) -> None:
     with open_page(browser, example_url, viewport=PHONE) as page:
         for path in PAGES:
@@ -151,6 +152,7 @@ def test_cross_site_link_opens_the_requested_page(browser: Browser, example_url:
         page.get_by_role("heading", name="Topics").wait_for()
 
 
+@pytest.mark.extended
 def test_pages_work_without_javascript(browser: Browser, example_url: str) -> None:
     with open_page(browser, example_url, java_script_enabled=False) as page:
         assert page.locator(".pipeline strong").nth(2).text_content() == "20,166"

@@ -262,7 +262,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 """
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_a_large_comparison_is_exact_and_uses_bounded_memory(harness: RelayHarness) -> None:
     """The missing IDs exceed the in-memory buffer, and the extra IDs exceed one lookup batch."""
     harness.db.execute("DROP INDEX public.outbox_xid")  # only relays need it, and it takes long to fill

@@ -205,7 +205,7 @@ def test_o_34_an_unhandled_event_is_requeued_after_its_handler_is_deployed(shop:
     assert (shop.effects(), shop.dead()) == (dict.fromkeys([first, new, last], 1), 0)
 
 
-@pytest.mark.parametrize("time_zone", ["Asia/Kolkata", "America/New_York"])
+@pytest.mark.parametrize("time_zone", ["Asia/Kolkata", pytest.param("America/New_York", marks=pytest.mark.long)])
 def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
     shop: Shop, time_zone: str, process_time_zone: str
 ) -> None:
@@ -410,7 +410,7 @@ def failing_on(shop: Shop, broken: str) -> Consumer:
     return created
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop: Shop) -> None:
     """Two workers fail repeatedly, two operators requeue, and a third discards the events that always fail."""
     tries = Counter[str]()

@@ -127,7 +127,7 @@ def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> No
     assert min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call_under_stress(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 10_000)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.consumer_harness import KEY, ConsumerHarness, QueueHarness, both
+from tests.support.consumer_harness import KEY, ConsumerHarness, QueueHarness
 from tests.support.probing import free_port, health
 from tests.support.process_tree import HANDLERS, children, effects, send, start_consumer, wait_for_processes
 from tests.support.process_tree import site as site
@@ -67,8 +67,8 @@ def assert_new_events_are_processed(site: ConsumerHarness, while_: Callable[[], 
     ("site", "options"),
     [
         ("stream", ("--processes", "2")),
-        ("stream", ("--processes", "2", "--threads", "2")),
-        ("queue", ("--processes", "2")),
+        pytest.param("stream", ("--processes", "2", "--threads", "2"), marks=pytest.mark.extended),
+        pytest.param("queue", ("--processes", "2"), marks=pytest.mark.extended),
     ],
     ids=["processes", "and threads", "jobs"],
     indirect=["site"],
@@ -102,7 +102,7 @@ def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, option
 
 
 @pytest.mark.long
-@both
+@pytest.mark.parametrize("site", ["queue", pytest.param("stream", marks=pytest.mark.extended)], indirect=True)
 def test_o_62_poison_message_under_an_external_supervisor(site: ConsumerHarness) -> None:
     """With an external supervisor, only Redis counts deliveries; events fetched together are isolated too."""
     good, bad = send(site, *["credited"] * 20), send(site, "exit")

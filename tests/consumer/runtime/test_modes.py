@@ -78,6 +78,8 @@ MODES = [
     ("raw", "threads", "single", "standalone"),
     ("raw", "processes", "jobs", "standalone"),
 ]
+#: Each value of each column occurs at least once.
+CI_MODES = [MODES[0], MODES[4], MODES[8]]
 
 
 @pytest.fixture
@@ -106,7 +108,9 @@ def create_harness(
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "concurrency", "registration", "topology"), MODES, ids=["-".join(mode) for mode in MODES]
+    ("kind", "concurrency", "registration", "topology"),
+    [pytest.param(*mode, marks=() if mode in CI_MODES else pytest.mark.extended) for mode in MODES],
+    ids=["-".join(mode) for mode in MODES],
 )
 def test_o_40_deliveries_of_a_killed_process_are_reclaimed(
     create_harness: Callable[..., ConsumerHarness], kind: str, concurrency: str, registration: str, topology: str

@@ -174,7 +174,7 @@ def scenario(name: str) -> list[Event]:
     "name",
     [
         "deltas", "states", "flaky states", "sequences", "a broken sequence", "sets", "others", "random 1",
-        *(pytest.param(f"random {n}", marks=pytest.mark.long) for n in range(2, 12)),
+        *(pytest.param(f"random {n}", marks=pytest.mark.extended) for n in range(2, 12)),
     ],
 )  # fmt: skip
 def test_rehearsal_matches_the_worker(name: str, database_url: str, redis_url: str, prefix: str) -> None:

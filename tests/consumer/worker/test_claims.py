@@ -196,7 +196,7 @@ def skewed_clock(offset: str) -> dict[str, str]:
     return found
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @both
 def test_o_83_clock_skew_does_not_affect_claims_or_delayed_jobs(site: ConsumerHarness) -> None:
     """Relays and consumers run ten minutes ahead or behind, while a consumer with a correct clock is killed."""

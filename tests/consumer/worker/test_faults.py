@@ -177,7 +177,7 @@ def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
     site.settled(number)
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @both
 def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: ConsumerHarness) -> None:
     site.leave(100)
@@ -342,7 +342,7 @@ def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarnes
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
+@pytest.mark.parametrize("name", each_server(others=pytest.mark.extended))
 def test_o_23_consumer_recovers_from_deleted_streams_and_groups(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:

@@ -224,7 +224,7 @@ if os.environ.get("BROKEN"):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("form", ["text", "json"])
+@pytest.mark.parametrize("form", [pytest.param("text", marks=pytest.mark.extended), "json"])
 def test_o_95_url_passwords_in_handler_errors_are_redacted(
     protected_urls: dict[str, str], tmp_path: Path, form: str
 ) -> None:

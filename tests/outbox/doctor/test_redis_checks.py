@@ -14,11 +14,12 @@ import redis as redis_py
 
 from outbox import doctor
 from outbox.doctor import Finding, Limits, check_acl, examine
-from outbox.embedded import ValkeyServer, redis_servers
+from outbox.embedded import ValkeyServer
 from outbox.transport import Router, ServerFacts, StreamTransport
 from outbox.transport.stream.probes import PROBES, command_name
 from tests.support.outbox_findings import GROUP, finding_for, redis_client, redis_facts, single, with_code
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.versions import each_server
 from tests.support.waiting import eventually
 
 
@@ -44,7 +45,7 @@ def test_o_52_an_evicting_policy_is_found(database_url: str, own_valkey: Callabl
         assert {harness.redis.ttl(key) for key in keys} == {-1}, "volatile-* policies evict only keys with a TTL"
 
 
-@pytest.mark.parametrize("name", sorted(redis_servers()))
+@pytest.mark.parametrize("name", each_server(others=pytest.mark.extended))
 @pytest.mark.long
 def test_unsatisfiable_wait_settings_are_errors(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]

@@ -214,7 +214,7 @@ def run_parent(code: str, **options: Any) -> subprocess.Popen[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("state", ["serving", "paused"])
+@pytest.mark.parametrize("state", ["serving", pytest.param("paused", marks=pytest.mark.extended)])
 @pytest.mark.parametrize("kind", ["PostgresServer", "ValkeyServer"])
 def test_killed_parent_leaves_no_server_or_directory(kind: str, state: str) -> None:
     code = f"""

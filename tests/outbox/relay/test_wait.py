@@ -27,8 +27,12 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-ALL = ["valkey9", "redis8", "redis7"]
-KNOWS_WAITAOF = ["valkey9", "redis8"]
+ALL = [
+    "valkey9",
+    pytest.param("redis8", marks=pytest.mark.extended),
+    pytest.param("redis7", marks=pytest.mark.extended),
+]
+KNOWS_WAITAOF = ["valkey9", pytest.param("redis8", marks=pytest.mark.extended)]
 Start = Callable[..., ValkeyServer]
 
 

@@ -84,7 +84,11 @@ def read_spans(path: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [[], ["--processes", "2", "--threads", "2"]], ids=["single", "concurrent"])
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param([], marks=pytest.mark.extended), ["--processes", "2", "--threads", "2"]],
+    ids=["single", "concurrent"],
+)
 def test_one_trace_covers_producer_relay_and_handlers(
     options: list[str], database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:

@@ -140,7 +140,7 @@ def deployment(request: pytest.FixtureRequest, database_url: str, stack: ExitSta
     return Deployment(stack, database_url, stack.enter_context(Cluster(program=program)), tmp_path / "log")
 
 
-@pytest.mark.parametrize("deployment", ["valkey9", pytest.param("redis8", marks=pytest.mark.matrix)], indirect=True)
+@pytest.mark.parametrize("deployment", ["valkey9", pytest.param("redis8", marks=pytest.mark.extended)], indirect=True)
 def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
     """Every lane's slot migrates, and one migration pauses halfway."""
     cluster = deployment.cluster
@@ -157,9 +157,9 @@ def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
 @pytest.mark.parametrize(
     ("deployment", "behind"),
     [
-        pytest.param("valkey9", False, id="valkey9-replica-current"),
+        pytest.param("valkey9", False, id="valkey9-replica-current", marks=pytest.mark.extended),
         pytest.param("valkey9", True, id="valkey9-replica-behind"),
-        pytest.param("redis8", True, id="redis8-replica-behind", marks=pytest.mark.matrix),
+        pytest.param("redis8", True, id="redis8-replica-behind", marks=pytest.mark.extended),
     ],
     indirect=["deployment"],
 )

@@ -38,9 +38,9 @@ def stack() -> Iterator[ExitStack]:
     ("name", "how"),
     [
         ("valkey9", "killed"),
-        ("valkey9", "hangs"),
+        pytest.param("valkey9", "hangs", marks=pytest.mark.extended),
         *(
-            pytest.param(name, "killed", marks=pytest.mark.matrix)
+            pytest.param(name, "killed", marks=pytest.mark.extended)
             for name in sorted(redis_servers().keys() - {"valkey9"})
         ),
     ],

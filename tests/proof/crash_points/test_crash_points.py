@@ -33,6 +33,7 @@ def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("scenario", "sabotage"), [("handle", "acknowledges-first"), ("barrier", "skips-row-check")])
 def test_sabotage_is_detected(scenario: str, sabotage: str) -> None:
     result = prove(scenario, "--sabotage", sabotage)

@@ -41,7 +41,10 @@ def with_sandbox(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Call
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("machine", "steps"), [(RelayMachine, 50), (ConsumerMachine, 50), (RestoreMachine, 15)])
+@pytest.mark.parametrize(
+    ("machine", "steps"),
+    [(RelayMachine, 50), (ConsumerMachine, 50), pytest.param(RestoreMachine, 15, marks=pytest.mark.extended)],
+)
 def test_system_matches_the_model(machine: Machine, steps: int, with_sandbox: Callable[[Machine], Machine]) -> None:
     run_state_machine_as_test(seed(1)(with_sandbox(machine)), settings=seeded_settings(2, steps))
 
@@ -54,7 +57,7 @@ def restore_after_deliveries(state: RestoreMachine, stopped: bool, loss: RedisLo
     state.deliver(1)
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_restores_copies_and_moves_lose_nothing(with_sandbox: Callable[[Machine], Machine]) -> None:
     state = with_sandbox(RestoreMachine)()
     try:
@@ -67,7 +70,7 @@ def test_restores_copies_and_moves_lose_nothing(with_sandbox: Callable[[Machine]
         state.teardown()
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_model_detects_a_skipped_checkpoint_check(with_sandbox: Callable[[Machine], Machine]) -> None:
     with sabotage.patches:
         sabotage.apply("skips-checkpoint-check")

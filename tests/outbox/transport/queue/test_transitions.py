@@ -38,7 +38,7 @@ from tests.support.transports import SERVERS, Queue, marker
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 def test_after_every_transition_each_job_is_in_one_place(backend: Queue, seed: int) -> None:
     """Run all worker operations in random order."""
     rng = random.Random(seed)
