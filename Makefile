@@ -78,7 +78,7 @@ bench-publish: $(READY)  ## update the plots and tables in the documentation; AR
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'
 	@$(BIN)/python -m benchmarks.publish $(ARGS) && $(BIN)/python -m docs.site.reference
 
-bench-guard: $(READY)  ## compare speed ratios with benchmarks/ratios.json (1 minute)
+bench-guard: $(READY)  ## compare speed ratios with benchmarks/ratios.json (2 minutes)
 	@$(BIN)/python -m benchmarks.guard $(ARGS)
 
 SECONDS ?= 60

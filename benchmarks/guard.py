@@ -8,11 +8,13 @@ After an intended change in performance, ``--record`` saves the lower ratios of 
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import json
 import sys
 from collections.abc import Callable, Collection
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -33,8 +35,13 @@ Ratios = dict[str, dict[str, float]]  #: by suite, then by variant
 
 def main() -> int:
     """Measure and compare, or record."""
-    if sys.argv[1:] == ["--record"]:
-        first, second = measure(SUITES), measure(SUITES)
+    parser = argparse.ArgumentParser(prog="make bench-guard")
+    parser.add_argument("--record", action="store_true", help="save the measured ratios to ratios.json")
+    parser.add_argument("--rounds", type=int, choices=range(1, 10), default=_ROUNDS, help="rounds per suite")
+    options = parser.parse_args()
+    measure_suites = partial(measure, round_count=options.rounds)
+    if options.record:
+        first, second = measure_suites(SUITES), measure_suites(SUITES)
         lower = {
             suite: {variant: min(ratio, second[suite][variant]) for variant, ratio in first[suite].items()}
             for suite in first
@@ -42,7 +49,7 @@ def main() -> int:
         RATIOS.write_text(json.dumps(lower, indent=1) + "\n")
         return 0
     recorded = json.loads(RATIOS.read_text())
-    if regressions := check(recorded, measure):
+    if regressions := check(recorded, measure_suites):
         print(
             "\n".join(regressions),
             "Investigate the slowdown. If it is intended, run: make bench-guard ARGS=--record",
@@ -71,17 +78,17 @@ def _regressions(recorded: dict[str, float], found: dict[str, float]) -> list[st
     ]
 
 
-def measure(suites: Collection[str]) -> Ratios:
+def measure(suites: Collection[str], round_count: int) -> Ratios:
     """Return this project's median ratios. Within a round, suites share servers but use separate databases."""
     rounds: dict[str, list[list[Measurement]]] = {suite: [] for suite in suites}
-    for number in range(_ROUNDS):
+    for number in range(round_count):
         with (
             PostgresServer(settings=POSTGRES_SETTINGS) as pg,
             ValkeyServer(settings=VALKEY_SETTINGS) as kv,
             psycopg.connect(pg.url, autocommit=True) as db,
         ):
             for redis_database, suite in enumerate(suites, 1):
-                print(f"{suite}, round {number + 1} of {_ROUNDS}", file=sys.stderr, flush=True)
+                print(f"{suite}, round {number + 1} of {round_count}", file=sys.stderr, flush=True)
                 db.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(suite)))
                 if suite == "writer":  # waiting for the disk hides what `record` costs
                     db.execute("ALTER DATABASE writer SET synchronous_commit = off")
