@@ -16,7 +16,10 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `transactions`, `pipeline`: the group's transactions, and several statements per round trip.
 * `bookkeeping`: writes ledger rows, versions, retries and dead letters.
 * `on_dead`: commits a dead letter together with the consumer's callback.
-* `invocation`, `event_loop`, `timeouts`: one handler call, async handlers, and handler timeouts.
+* `invocation`, `without_transaction`, `calls`, `timeouts`: one handler call, its wrapper and its timeout.
+* `event_loop`, `async_calls`: the process's event loop, and timeouts on it.
+* `async_transaction`, `async_session`, `suspension`: async handlers in a transaction.
+* `lifespan`: the consumer's start-up and shutdown code.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
 * `django_orm`: makes Django's ORM join the transaction.
 * `other_connections`, `flask_sessions`: report writes that are outside the transaction.

@@ -1,31 +1,39 @@
-"""Run ``async def`` handlers: one event loop per thread, and an AsyncSession in the consumer's transaction.
-
-The AsyncSession uses the transaction's blocking connection, so the loop pauses during each statement. No other handler
-is delayed, because the loop runs one at a time.
-"""
+"""The AsyncSession that an async handler receives. `async_transaction` keeps its statements from blocking the loop."""
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
-import os
+import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import cache
+from functools import cache, wraps
 from typing import Any, NoReturn
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from consumer.processing.async_transaction import current_call
 from consumer.processing.sessions import most_derived
 from outbox.errors import HandlerMisuse
-
-#: Time allowed for a handler's leftover tasks to finish once they are cancelled.
-_CANCEL_SECONDS = 5.0
 
 
 class AsyncHandlerSession(AsyncSession):
     """An AsyncSession over a handler's Session."""
+
+    @property
+    def sync_session(self) -> Session:
+        self._take_turn()
+        return self._handler_session
+
+    @sync_session.setter
+    def sync_session(self, session: Session) -> None:
+        self._handler_session = session
+
+    def add(self, *arguments: Any, **options: Any) -> None:
+        self._take_turn()
+        super().add(*arguments, **options)
+
+    def add_all(self, *arguments: Any, **options: Any) -> None:
+        self._take_turn()
+        super().add_all(*arguments, **options)
 
     async def execute(self, *arguments: Any, **options: Any) -> Any:
         """Execute a statement. The inherited method requires an async driver's cursor."""
@@ -41,6 +49,10 @@ class AsyncHandlerSession(AsyncSession):
             "with session.run_sync(lambda session: session.connection())"
         )
 
+    def _take_turn(self) -> None:
+        if call := current_call(self._handler_session):
+            call.take_turn()
+
 
 def async_session(classes: tuple[type, ...], session: Session) -> Any:
     """Wrap `session` in an AsyncSession that derives from `classes`."""
@@ -49,71 +61,29 @@ def async_session(classes: tuple[type, ...], session: Session) -> Any:
 
 @cache
 def _async_class(classes: tuple[type, ...]) -> type:
-    return type("AsyncHandlerSession", most_derived(AsyncHandlerSession, *classes), {})
+    base = type("AsyncHandlerSession", most_derived(AsyncHandlerSession, *classes), {})
+    for name, _ in inspect.getmembers_static(AsyncSession, inspect.iscoroutinefunction):
+        setattr(base, name, _cancellable(getattr(base, name)))
+    return base
 
 
-class HandlerLoop:
-    """This thread's event loop, created on first use."""
+def _cancellable(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    """Make a cancellation during `method` cancel its statement, and then raise CancelledError."""
 
-    def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = 0
-
-    def task(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[object]:
-        """Create the task for one handler call, to be passed to `run`."""
-        if self._loop is None or self._process != os.getpid():  # a forked child must not share its parent's selector
-            self._loop, self._process = asyncio.new_event_loop(), os.getpid()
-        return self._loop.create_task(_without_leftovers(call), context=contextvars.copy_context())
-
-    def run(self, task: asyncio.Task[object]) -> object:
-        """Run the task to completion and return its result."""
-        loop = task.get_loop()
+    @wraps(method)
+    async def cancellable(self: AsyncHandlerSession, *arguments: Any, **options: Any) -> Any:
+        call = current_call(self._handler_session)
+        if call is None or (steps := call.running) is None:
+            return await method(self, *arguments, **options)
+        if cancellation := steps.take_cancellation():
+            raise cancellation
+        call.take_turn(cancellable=True)
+        outer, steps.cancels_statements = steps.cancels_statements, True
         try:
-            return loop.run_until_complete(task)
+            return await method(self, *arguments, **options)
         finally:
-            if asyncio.all_tasks(loop):  # they would resume during the next event's transaction
-                self.close()
+            steps.cancels_statements = outer
+            if cancellation := steps.take_cancellation():
+                raise cancellation
 
-    def run_hook(self, hook: Callable[[], object], timeout_seconds: float | None) -> None:
-        """Call a synchronous hook on the loop, and wait for the tasks that it starts."""
-
-        async def call() -> None:
-            hook()
-            async with asyncio.timeout(timeout_seconds):
-                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
-
-        self.run(self.task(call))
-
-    def close(self) -> None:
-        """Close the loop, abandoning any unfinished tasks."""
-        if self._loop is not None:
-            self._loop.close()
-            self._loop = None
-
-
-def cancel(task: asyncio.Task[object]) -> None:
-    """Cancel a task from another thread."""
-    with suppress(RuntimeError):  # its loop is closed
-        task.get_loop().call_soon_threadsafe(task.cancel)
-
-
-async def _without_leftovers(call: Callable[[], Awaitable[object]]) -> object:
-    try:
-        result = await call()
-    finally:
-        for _ in range(2):  # asyncio closes abandoned generators in tasks: one iteration creates them, one runs them
-            await asyncio.sleep(0)
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
-            task.cancel()
-        if left:
-            await asyncio.wait(left, timeout=_CANCEL_SECONDS)
-        for task in left:
-            if task.done() and not task.cancelled():
-                task.exception()  # retrieved, so that asyncio does not log it
-    if left:
-        raise HandlerMisuse(
-            f"the handler has left {len(left)} of its tasks running, which were cancelled: "
-            "await them, or use a TaskGroup"
-        )
-    return result
+    return cancellable

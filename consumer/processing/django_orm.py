@@ -187,7 +187,10 @@ class DjangoScope:
 
         async with ThreadSensitiveContext():
             await sync_to_async(_install)(self._wrappers)
-            return await call()
+            try:
+                return await call()
+            finally:  # the thread continues after a cancellation, and older asgiref blocks the loop to wait for it
+                await sync_to_async(lambda: None)()
 
     def _wrapper(self, alias: str, config: AliasConfig | None) -> Any:
         from django.db import connections

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import psycopg
 import sqlalchemy
@@ -24,23 +23,11 @@ from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.pipeline import Statement
 from consumer.processing.text_statements import driver_sql
-from consumer.processing.timeouts import HandlerWatchdog
 from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
 from outbox.envelope import Envelope
 from outbox.errors import SettingsError
 
-if TYPE_CHECKING:
-    from consumer.processing.async_session import HandlerLoop
-
 _T = TypeVar("_T")
-
-
-class _ThreadResources(threading.local):
-    loop: HandlerLoop | None = None
-    watchdog: HandlerWatchdog | None = None
-
-
-_thread = _ThreadResources()
 
 
 class Invocation:
@@ -118,16 +105,16 @@ class Invocation:
         hooks: list[Callable[[], object]] = []
         if self._session:
             close = partial(sessions.close_session, self._session, committed=committed)
-            if self._handler.asynchronous and _thread.loop and self.has_after_commit_hooks:
-                close = partial(_thread.loop.run_hook, close, self._handler.timeout_seconds)
-            hooks.append(close)
+            on_loop = self._handler.asynchronous and self.has_after_commit_hooks
+            hooks.append(partial(self._run_hook_on_loop if on_loop else self._within_timeout, close))
         if self._django and self._django.callbacks and committed:
-            hooks += [self._django.drop_broken_connections, *self._django.callbacks]
+            callbacks = [self._django.drop_broken_connections, *self._django.callbacks]
+            hooks += [partial(self._within_timeout, callback) for callback in callbacks]
         errors = []
         for hook in hooks:
             try:
                 with Contained():
-                    self._within_timeout(partial(self._hook_context.run, hook) if self._hook_context else hook)
+                    self._hook_context.run(hook) if self._hook_context else hook()
             except Exception as error:
                 errors.append(error)
         return errors
@@ -144,32 +131,39 @@ class Invocation:
         return result
 
     def _call(self, argument: object, is_job: bool) -> JobResult:
-        call, cancel = self._prepare(argument)
-        return self._within_timeout(lambda: self._finish(call(), is_job), cancel)
+        handler = self._handler
+        if not (handler.asynchronous and self._session):
+            return self._within_timeout(lambda: self._finish(handler.function(argument, self._target), is_job))
+        # These modules require greenlet, which is optional.
+        from consumer.processing.async_session import async_session
+        from consumer.processing.async_transaction import TransactionCall
 
-    def _within_timeout(self, work: Callable[[], _T], cancel: Callable[[], object] = lambda: None) -> _T:
-        if self._handler.timeout_seconds is None:
-            return work()
-        watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
-        return watchdog.run(work, self._handler.timeout_seconds, self._raw, cancel, self._overdue)
+        call = TransactionCall(handler, self._session, self._raw, self._overdue, handler.session.scoped)
+        function: Any = partial(handler.function, argument, async_session(handler.session.async_classes, self._session))
+        work = partial(call.without_leftovers, function)
+        result = call.run_and_wait(partial(self._django.run_async, work) if self._django else work)
+        return self._within_timeout(partial(self._finish, result, is_job), call.deadline)
+
+    def _run_hook_on_loop(self, hook: Callable[[], object]) -> None:
+        """Call a synchronous hook on the event loop, and wait for the tasks that it starts."""
+        from consumer.processing.async_transaction import TransactionCall
+
+        assert self._session is not None
+        call = TransactionCall(self._handler, self._session, self._raw, self._overdue)
+
+        async def work() -> None:
+            hook()
+            await asyncio.gather(*call.owned_tasks())
+
+        call.run_and_wait(partial(call.without_leftovers, work))
+
+    def _within_timeout(self, work: Callable[[], _T], deadline: float | None = None) -> _T:
+        return timeouts.within(self._handler.timeout_seconds, work, self._raw, self._overdue, deadline)
 
     @property
     def _target(self) -> Any:
         """A synchronous handler's second argument."""
         return self._raw if self._handler.raw else self._session
-
-    def _prepare(self, argument: object) -> tuple[Callable[[], object], Callable[[], object]]:
-        """Return a function that calls the handler, and one that cancels it from another thread."""
-        handler = self._handler
-        if not (handler.asynchronous and self._session):
-            return partial(handler.function, argument, self._target), lambda: None
-        from consumer.processing import async_session as event_loop  # requires greenlet, which is optional
-
-        session = event_loop.async_session(handler.session.async_classes, self._session)
-        call: Any = partial(handler.function, argument, session)
-        loop = _thread.loop = _thread.loop or event_loop.HandlerLoop()
-        task = loop.task(partial(self._django.run_async, call) if self._django else call)
-        return partial(loop.run, task), partial(event_loop.cancel, task)
 
     def _finish(self, result: object, is_job: bool) -> JobResult:
         guard, session = self._guard, self._session
@@ -216,15 +210,11 @@ def check_thread(consumer: Consumer) -> None:
         with suppress(RuntimeError):
             asyncio.get_running_loop()
             raise SettingsError(
-                f"consumer {consumer.name} has async handlers, which need their own event loop, but this thread "
-                "already runs one; run the worker in another thread: await asyncio.to_thread(worker.run)"
+                f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
+                "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
             )
 
 
 def close_thread() -> None:
-    """Close this thread's event loop and time-out watcher."""
-    for resource in (_thread.loop, _thread.watchdog):
-        if resource:
-            resource.close()
-    _thread.loop = _thread.watchdog = None
+    """Stop this thread's time-out watchdog."""
     timeouts.close_watchdog()

@@ -1,5 +1,6 @@
 """Django's ORM joins the handler's transaction without `orm_on`."""
 
+import asyncio
 import datetime
 from contextlib import suppress
 
@@ -223,3 +224,15 @@ def test_alias_without_a_driver_is_skipped(bank, monkeypatch):
         patch.setitem(connections.settings, "legacy", connections.settings["default"] | {"ENGINE": "not.installed"})
         fail_then_succeed(bank, create)
     assert customers(bank) == ["1"]
+
+
+def test_async_orm_and_session_overlap_on_one_connection(bank):
+    async def handle(event, session):
+        await asyncio.gather(
+            *(totals().acreate(customer=str(number), **FIELDS) for number in range(5)),
+            *(session.execute(ADD_NOTE, {"body": "note"}) for _ in range(5)),
+        )
+        return 1 / event.payload
+
+    assert bank.run(handle, handle) == ["retry", "applied"]
+    assert (len(customers(bank)), len(bank.notes)) == (5, 5)

@@ -20,6 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_object_session
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, first_time_async
+from consumer.processing.event_loop import process_loop
 from consumer.processing.invocation import close_thread
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
@@ -164,23 +165,17 @@ def test_handler_runs_in_a_copy_of_the_thread_context(call: CallHandler) -> None
     assert variable.get() == "the thread's"
 
 
-def test_a_thread_has_one_loop_until_it_is_closed(call: CallHandler) -> None:
+def test_threads_share_the_process_loop(call: CallHandler) -> None:
     loops: list[asyncio.AbstractEventLoop] = []
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
         loops.append(asyncio.get_running_loop())
 
     call(handler)
-    call(handler)
-    assert loops[0] is loops[1]
-    close_thread()
-    assert loops[0].is_closed()
-    call(handler)
-    assert loops[2] is not loops[0]
     other = threading.Thread(target=lambda: (call(handler), close_thread()))
     other.start()
     other.join(30)
-    assert loops[3] is not loops[2]
+    assert loops == [process_loop()] * 2
 
 
 def test_running_event_loop_does_not_count_against_events(engine: sqlalchemy.Engine) -> None:
@@ -271,7 +266,7 @@ def test_handler_error_takes_precedence(call: CallHandler) -> None:
 def test_uncancellable_tasks_never_reach_the_next_handler(
     call: CallHandler, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from consumer.processing import async_session as loops
+    from consumer.processing import async_transaction as loops
 
     monkeypatch.setattr(loops, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []

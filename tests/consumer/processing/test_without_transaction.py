@@ -196,3 +196,23 @@ Rehearsal(app).deliver(Job(queue="mail", type="send", payload=7), shuffled=False
 def test_async_jobs_do_not_need_greenlet() -> None:
     done = subprocess.run([sys.executable, "-c", _WITHOUT_GREENLET], capture_output=True, text=True, cwd=ROOT)
     assert done.stdout == "sent\n", done.stderr
+
+
+@pytest.mark.usefixtures("django_database_url")
+def test_django_connections_are_closed_as_after_a_request() -> None:
+    from asgiref.sync import sync_to_async
+    from django.db import connection
+
+    used: list[Any] = []
+
+    def query(job: Envelope) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1")
+        used.append(connection.connection)
+
+    async def query_async(job: Envelope) -> None:
+        await sync_to_async(query)(job)
+
+    call(register(query))
+    call(register(query_async))
+    assert [each.closed for each in used] == [True, True]

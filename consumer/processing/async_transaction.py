@@ -1,0 +1,344 @@
+"""Run an async handler on the shared event loop, in the transaction of the worker thread that waits for it.
+
+The connection is blocking, so its waits are sent to that thread while the task is suspended. Invariants:
+
+* The handler's tasks take turns with the Session: a task keeps it until it awaits something else.
+* None of them runs during another's flush, which would lose its changes to the objects being flushed.
+* When the call ends, none of them is running, and other code on the loop is refused the Session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import sqlite3
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
+from contextvars import ContextVar
+from functools import partial
+from types import FrameType
+from typing import Any, TypeVar
+
+import psycopg
+from sqlalchemy.orm import Session, scoped_session
+
+from consumer.handlers import Registered
+from consumer.processing import sessions, timeouts
+from consumer.processing.async_calls import AsyncCall
+from consumer.processing.calls import Contained
+from consumer.processing.event_loop import is_on_loop, process_loop, run_in_this_thread
+from consumer.processing.suspension import SuspendableSteps
+from outbox.errors import HandlerMisuse
+
+_T = TypeVar("_T")
+
+#: Time allowed for a handler's leftover tasks to finish once they are cancelled.
+_CANCEL_SECONDS = 5.0
+#: Packages that start tasks on behalf of their caller.
+_TASK_PACKAGES = sys.stdlib_module_names | {"anyio"}
+_FOREIGN_USE = "a handler's session can be used only during its call, by the handler and the tasks that it starts"
+
+_current: ContextVar[TransactionCall | None] = ContextVar("transaction_call", default=None)
+
+timeouts.never_interrupt(__file__)
+
+
+class _HandlerSteps(SuspendableSteps):
+    """A task that was started during a call.
+
+    Attributes:
+        owned: It must end with the call: the application started it, or it has used the Session.
+        cancels_statements: It is in an AsyncSession method, so a cancellation also cancels its statement.
+    """
+
+    _call: TransactionCall
+
+    def __init__(self, call: TransactionCall, coroutine: Coroutine[Any, Any, Any], *, owned: bool) -> None:
+        super().__init__(call, coroutine)
+        self.owned, self.cancels_statements = owned, False
+
+    def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
+        call = self._call
+        with sessions.ScopedBinding(call.scoped, call.session) if call.scoped and not call.ended else nullcontext():
+            return super()._advance(resume, value)
+
+    def _resume(self, resume: Callable[[Any], Any], value: Any) -> Any:
+        call = self._call
+        try:
+            if self.owned and call.flushes:
+                call.take_turn()
+                if error := self.take_cancellation():
+                    resume, value = self._coroutine.throw, error
+            return super()._resume(resume, value)
+        finally:
+            call.end_turn(self)
+
+
+class TransactionCall(AsyncCall):
+    """One async handler call, or the after-commit hooks that follow one.
+
+    Args:
+        scoped: A scoped_session that refers to `session` while the call's tasks run.
+    """
+
+    running: _HandlerSteps | None
+
+    def __init__(
+        self,
+        handler: Registered,
+        session: Session,
+        raw: object,
+        overdue: Callable[[], object],
+        scoped: scoped_session[Any] | None = None,
+    ) -> None:
+        super().__init__(handler.timeout_seconds, overdue)
+        self.session, self.scoped, self._raw = session, scoped, raw
+        function = getattr(handler.function, "func", handler.function)  # unwraps functools.partial
+        self._package = str(getattr(function, "__module__", "")).partition(".")[0]
+        self._tasks: dict[asyncio.Task[Any], _HandlerSteps] = {}
+        self._turns: dict[_HandlerSteps, asyncio.Future[None]] = {}  # the first has the Session; the others wait
+        self._requests: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._canceller: _StatementCanceller | None = None
+        self.flushes = 0
+
+    # --- worker thread ---
+
+    def run_and_wait(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Await `call` on the loop, and perform its database waits in this thread until it has ended."""
+        outcome: list[Any] = []
+
+        async def main() -> None:
+            _current.set(self)
+            try:
+                with Contained():
+                    outcome.extend((await self.run(_awaited(call)), None))
+            except BaseException as error:
+                outcome.extend((None, error))
+            for steps in self._tasks.values():
+                steps.abandoned = steps.owned
+            self._requests.put(None)
+
+        if isinstance(self._raw, sqlite3.Connection):  # a Rehearsal's, which only this thread may use
+            run_in_this_thread(main())
+        else:
+            self._serve(main)
+        result, error = outcome
+        outcome.clear()
+        if error is not None:
+            raise error
+        return result  # type: ignore[no-any-return]  # the result of `call`
+
+    def _serve(self, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        raw: Any = self._raw
+        session: Any = self.session
+        lock = raw.lock if isinstance(raw, psycopg.Connection) else None
+        if lock:
+            raw.lock, raw.wait = _ConnectionLock(self, lock), partial(self._wait, raw.wait)
+        session.flush = partial(self._flush, session.flush)
+        try:
+            task = asyncio.run_coroutine_threadsafe(main(), process_loop())
+            try:
+                self._perform_requests()
+            except KeyboardInterrupt:
+                task.cancel()
+                self._perform_requests()
+                raise
+        finally:
+            if self._canceller:
+                self._canceller.stop()
+            del session.flush
+            if lock:
+                raw.lock = lock
+                del raw.wait
+
+    def _perform_requests(self) -> None:
+        while request := self._requests.get():
+            request()
+
+    # --- watchdog thread ---
+
+    def expire(self) -> None:
+        super().expire()
+        if isinstance(self._raw, psycopg.Connection):
+            self._canceller = _StatementCanceller(self._raw)
+
+    # --- event loop ---
+
+    async def without_leftovers(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Await a handler, and cancel the tasks that it has left running.
+
+        Raises:
+            HandlerMisuse: There were such tasks. Their work would be missing from the transaction.
+        """
+        try:
+            result = await call()
+        finally:
+            for _ in range(2):  # asyncio closes abandoned generators in tasks: one iteration creates, one runs them
+                await asyncio.sleep(0)
+            left = self.owned_tasks()
+            for task in left:
+                self._tasks[task].cancels_statements = True
+                task.cancel()
+            if left:
+                await asyncio.wait(left, timeout=_CANCEL_SECONDS)
+            for task in left:
+                if task.done() and not task.cancelled():
+                    task.exception()  # retrieved, so that asyncio does not log it
+        if left:
+            raise HandlerMisuse(
+                f"the handler has left {len(left)} of its tasks running, which were cancelled: await them, use a "
+                "TaskGroup, or start long-lived tasks in the consumer's lifespan"
+            )
+        return result
+
+    def owned_tasks(self) -> list[asyncio.Task[Any]]:
+        return [task for task, steps in self._tasks.items() if steps.owned and not task.done()]
+
+    def take_turn(self, *, cancellable: bool = False) -> None:
+        """Wait until the running task has the Session."""
+        steps = self.running
+        if self.ended or (steps is None and (self._turns or _current.get() is not self)):
+            raise HandlerMisuse(_FOREIGN_USE)
+        if steps is None or steps in self._turns:
+            return
+        steps.owned = True
+        turn = self._turns[steps] = self.loop.create_future()
+        if len(self._turns) == 1:
+            turn.set_result(None)
+        steps.wait(turn, turn.cancel if cancellable else lambda: None)
+        if turn.cancelled():
+            self.end_turn(steps)
+            raise steps.take_cancellation() or asyncio.CancelledError()
+
+    def end_turn(self, steps: _HandlerSteps) -> None:
+        if self._turns.pop(steps, None) and (first := next(iter(self._turns.values()), None)) and not first.done():
+            first.set_result(None)
+
+    def in_worker(self, work: Callable[[], _T], on_cancel: Callable[[], object] = lambda: None) -> _T:
+        """Call a blocking function in the worker thread, while the running task is suspended."""
+        if self.running is None:  # a callback cannot be suspended
+            return work()
+        future: asyncio.Future[tuple[Any, BaseException | None]] = self.loop.create_future()
+
+        def request() -> None:
+            try:
+                outcome = work(), None
+            except BaseException as error:
+                self.loop.call_soon_threadsafe(future.set_result, (None, error))
+            else:
+                self.loop.call_soon_threadsafe(future.set_result, outcome)
+
+        self._requests.put(request)
+        self.running.wait(future, on_cancel)
+        result, error = future.result()
+        if error is not None:
+            raise error
+        return result  # type: ignore[no-any-return]  # the result of `work`
+
+    def _wait(self, wait: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
+        """Replaces psycopg's ``Connection.wait``, through which all of the connection's I/O passes."""
+        if not is_on_loop():
+            return wait(*arguments, **options)
+        steps, cancellers = self.running, list[_StatementCanceller]()
+
+        def cancel_statement() -> None:
+            if steps and steps.cancels_statements and not cancellers:
+                cancellers.append(_StatementCanceller(self._raw))
+
+        try:
+            return self.in_worker(partial(wait, *arguments, **options), cancel_statement)
+        finally:
+            if cancellers:
+                self.in_worker(cancellers[0].stop)
+
+    def _flush(self, flush: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        if not is_on_loop():
+            return flush(*arguments, **options)
+        self.take_turn()
+        self.flushes += 1
+        try:
+            return flush(*arguments, **options)
+        finally:
+            self.flushes -= 1
+
+    def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> _HandlerSteps:
+        return _HandlerSteps(self, coroutine, owned=True)
+
+    def _create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        if self.ended or not asyncio.iscoroutine(coroutine):
+            return asyncio.Task(coroutine, **options)
+        steps = _HandlerSteps(self, coroutine, owned=self._is_application(sys._getframe(1)))
+        task = asyncio.Task(steps, **options)
+        self._tasks[task] = steps
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def _is_application(self, frame: FrameType | None) -> bool:
+        """Return whether the application is starting a task, and not a library that may share it between handlers."""
+        while frame is not None:
+            module = str(frame.f_globals.get("__name__"))
+            package = module.partition(".")[0]
+            if module == "consumer.processing.event_loop" or (package in _TASK_PACKAGES and package != self._package):
+                frame = frame.f_back
+                continue
+            return package == self._package or not any(
+                directory in frame.f_code.co_filename for directory in ("/site-packages/", "/dist-packages/")
+            )
+        return False
+
+
+async def _awaited(call: Callable[[], Awaitable[_T]]) -> _T:
+    return await call()
+
+
+def current_call(session: Session) -> TransactionCall | None:
+    """Return the call that the current task belongs to, or None outside the loop.
+
+    Raises:
+        HandlerMisuse: The Session is not that call's.
+    """
+    if not is_on_loop():
+        return None
+    call = _current.get()
+    if call is None or call.ended or call.session is not session:
+        raise HandlerMisuse(_FOREIGN_USE)
+    return call
+
+
+class _ConnectionLock:
+    """The connection's lock, which a task acquires without blocking the loop. Django's thread may be holding it."""
+
+    def __init__(self, call: TransactionCall, lock: threading.Lock) -> None:
+        self._call, self._lock, self.locked = call, lock, lock.locked
+
+    def __enter__(self) -> None:
+        if not is_on_loop():
+            self._lock.acquire()
+            return
+        self._call.take_turn()
+        if not self._lock.acquire(blocking=False):
+            self._call.in_worker(self._lock.acquire)
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+class _StatementCanceller:
+    """A thread that cancels the connection's statements until it is stopped. One request could arrive too early."""
+
+    def __init__(self, raw: object) -> None:
+        self._raw, self._stopping = raw, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="statement canceller", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Return once no request is in progress, since it could cancel a later statement."""
+        self._stopping.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            timeouts.cancel_statement(self._raw)
+            self._stopping.wait(timeouts.TICK_SECONDS)

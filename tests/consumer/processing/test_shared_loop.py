@@ -1,0 +1,276 @@
+"""Async handlers in several worker threads, each with its own transaction, on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, cast
+
+import psycopg
+import pytest
+import sqlalchemy
+from sqlalchemy import select, text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from consumer import Consumer, Envelope
+from consumer.processing import timeouts
+from consumer.processing.event_loop import run_on_loop
+from consumer.processing.invocation import close_thread
+from consumer.processing.outcomes import Outcome
+from consumer.processing.processor import Processor
+from outbox.errors import HandlerMisuse, HandlerTimeout
+from outbox.postgres import connections
+from tests.support.invocation import Account, Base, CallHandler, Entry, balance, credit, delivery
+from tests.support.invocation import call as call
+from tests.support.waiting import eventually
+
+Start = Callable[..., Future[None]]
+
+
+@pytest.fixture
+def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
+    made = connections.engine(database_url, "kinds", pool_size=4)
+    Base.metadata.create_all(made)
+    with made.begin() as connection:
+        connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
+    yield made
+    made.dispose()
+    close_thread()
+
+
+@pytest.fixture
+def start(call: CallHandler) -> Iterator[Start]:
+    """Calls a handler in another thread."""
+
+    def run(handler: Any, **options: Any) -> None:
+        try:
+            call(handler, **options)
+        finally:
+            close_thread()
+
+    with ThreadPoolExecutor(4) as pool:
+        yield lambda handler, **options: pool.submit(run, handler, **options)
+
+
+def is_waiting_for_lock(engine: sqlalchemy.Engine) -> bool:
+    with engine.connect() as connection:
+        query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        return bool(connection.scalar(text(query)))
+
+
+LOCK = select(Account).with_for_update()
+Statement = Callable[[AsyncSession, Account], Awaitable[object]]
+
+
+async def stream(session: AsyncSession, account: Account) -> None:
+    assert [row async for row in await session.stream_scalars(LOCK)]
+
+
+async def savepoint(session: AsyncSession, account: Account) -> None:
+    async with session.begin_nested():
+        account.balance = 7
+
+
+async def lazy_load(session: AsyncSession, account: Account) -> None:
+    assert account.entries == []
+
+
+async def in_tasks(session: AsyncSession, account: Account) -> None:
+    await asyncio.gather(session.execute(LOCK), account.awaitable_attrs.entries, session.scalar(LOCK))
+
+
+#: Each waits for the row lock, either itself or through the autoflush of a change to the account.
+ENTRY_POINTS: dict[str, Statement] = {
+    "execute": lambda session, _: session.execute(LOCK),
+    "scalar": lambda session, _: session.scalar(LOCK),
+    "scalars": lambda session, _: session.scalars(LOCK),
+    "get": lambda session, _: session.get(Account, "A", with_for_update=True),
+    "refresh": lambda session, account: session.refresh(account, with_for_update=True),
+    "merge": lambda session, _: session.merge(Account(id="B")),
+    "delete": lambda session, account: session.delete(account),
+    "flush": lambda session, _: session.flush(),
+    "commit": lambda session, _: session.commit(),
+    "run_sync": lambda session, _: session.run_sync(lambda sync: sync.connection().execute(LOCK)),
+    "awaitable_attrs": lambda _, account: account.awaitable_attrs.entries,
+    **{function.__name__: function for function in (stream, savepoint, lazy_load, in_tasks)},
+}
+
+
+@pytest.mark.parametrize("statement", ENTRY_POINTS.values(), ids=ENTRY_POINTS.keys())
+def test_waiting_for_a_row_lock_does_not_block_its_holder(
+    statement: Statement, start: Start, engine: sqlalchemy.Engine
+) -> None:
+    locked = threading.Event()
+
+    async def holder(event: Envelope, session: AsyncSession) -> None:
+        await session.execute(LOCK)
+        locked.set()
+        await asyncio.to_thread(eventually, lambda: is_waiting_for_lock(engine))
+
+    async def waiter(event: Envelope, session: AsyncSession) -> None:
+        account = await session.get_one(Account, "A")
+        account.balance = 5
+        await statement(session, account)
+
+    first = start(holder, timeout_seconds=30)
+    assert locked.wait(30)
+    second = start(waiter, timeout_seconds=30)
+    assert (first.result(), second.result()) == (None, None)
+
+
+def test_tasks_that_share_the_session_lose_no_changes(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        account = await session.get_one(Account, "A")
+
+        async def add(number: int) -> None:
+            for _ in range(number):
+                await asyncio.sleep(0)
+            account.balance += 1
+            async with session.begin_nested():
+                session.add(Entry(id=number, account="A"))
+            assert await session.scalar(select(sqlalchemy.literal(number))) == number
+
+        await asyncio.gather(*map(add, range(20)))
+
+    call(handler)
+    assert balance(engine) == 20
+
+
+@pytest.mark.parametrize("how", ["timeout", "wait_for"])
+def test_cancellation_cancels_the_statement(how: str, call: CallHandler, engine: sqlalchemy.Engine) -> None:
+    async def sleep(session: AsyncSession) -> None:
+        if how == "wait_for":
+            await asyncio.wait_for(session.execute(text("SELECT pg_sleep(600)")), 0.05)
+        async with asyncio.timeout(0.05):
+            await session.execute(text("SELECT pg_sleep(600)"))
+
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        with pytest.raises(TimeoutError):
+            async with session.begin_nested():
+                await sleep(session)
+        await credit(event, session)
+
+    call(handler, timeout_seconds=60)
+    assert balance(engine) == 1
+
+
+def test_cancellation_during_a_lazy_load_arrives_at_the_next_await(call: CallHandler) -> None:
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        async with asyncio.timeout(0.01):
+            session.sync_session.execute(text("SELECT pg_sleep(0.05)"))
+            await asyncio.sleep(600)
+
+    with pytest.raises(TimeoutError) as caught:
+        call(handler, timeout_seconds=60)
+    assert not isinstance(caught.value, HandlerTimeout)
+
+
+def test_timeout_and_leftovers_do_not_affect_other_handlers(
+    start: Start, call: CallHandler, engine: sqlalchemy.Engine
+) -> None:
+    started, proceed = threading.Event(), threading.Event()
+
+    async def patient(event: Envelope, session: AsyncSession) -> None:
+        task = asyncio.create_task(asyncio.to_thread(proceed.wait, 60))
+        started.set()
+        await task
+        await credit(event, session)
+
+    async def spin(event: Envelope, session: AsyncSession) -> None:
+        while True:
+            pass
+
+    async def leave_statement(event: Envelope, session: AsyncSession) -> None:
+        asyncio.create_task(session.execute(text("SELECT pg_sleep(600)")))  # noqa: RUF006 - the fault under test
+
+    other = start(patient)
+    assert started.wait(30)
+    with pytest.raises(HandlerTimeout):
+        call(spin, timeout_seconds=0.02)
+    with pytest.raises(HandlerMisuse, match="left 1 of its tasks"):
+        call(leave_statement)
+    proceed.set()
+    other.result()
+    assert balance(engine) == 1
+
+
+def library_create_task() -> Callable[[Any], asyncio.Task[Any]]:
+    """Return a function of an installed package that starts a task."""
+    source = compile("lambda coroutine: asyncio.create_task(coroutine)", "/lib/site-packages/client.py", "eval")
+    function = eval(source, {"__name__": "client", "asyncio": asyncio})  # noqa: S307 - a constant
+    return cast(Callable[[Any], asyncio.Task[Any]], function)
+
+
+def test_library_task_outlives_the_call_but_cannot_use_the_session(
+    call: CallHandler, engine: sqlalchemy.Engine
+) -> None:
+    tasks, proceed = list[asyncio.Task[Any]](), asyncio.Event()
+
+    async def background(session: AsyncSession) -> None:
+        await proceed.wait()
+        await session.execute(text("UPDATE accounts SET balance = 100"))
+
+    async def first(event: Envelope, session: AsyncSession) -> None:
+        tasks.append(library_create_task()(background(session)))
+
+    async def second(event: Envelope, session: AsyncSession) -> None:
+        proceed.set()
+        with pytest.raises(HandlerMisuse):
+            await tasks[0]
+        await credit(event, session)
+
+    call(first)
+    call(second)
+    assert balance(engine) == 1
+
+
+def test_library_task_that_used_the_session_must_end_with_the_call(call: CallHandler) -> None:
+    async def background(session: AsyncSession) -> None:
+        session.add(Entry(id=1, account="A"))
+        await asyncio.sleep(600)
+
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        library_create_task()(background(session))
+
+    with pytest.raises(HandlerMisuse, match="left 1 of its tasks"):
+        call(handler)
+
+
+def test_handler_that_blocks_the_loop_is_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
+    lock = threading.Lock()
+    lock.acquire()
+
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        lock.acquire(timeout=600)
+
+    with pytest.raises(HandlerTimeout):
+        call(handler, timeout_seconds=0.05, overdue=lock.release)
+    assert run_on_loop(asyncio.sleep(0, "running")) == "running"
+
+
+def test_scoped_session_refers_to_each_handlers_own_session(engine: sqlalchemy.Engine) -> None:
+    scoped, barrier = scoped_session(sessionmaker()), asyncio.Barrier(2)
+    app = Consumer("kinds", topics=["accounts"], session_factory=scoped)
+    pairs: list[tuple[Session, Session]] = []
+
+    @app.on("credited")
+    async def handler(event: Envelope, session: AsyncSession) -> None:
+        await asyncio.wait_for(barrier.wait(), 30)
+        pairs.append((scoped(), session.sync_session))
+
+    with ThreadPoolExecutor(2) as pool:
+        outcomes = pool.map(lambda _: Processor(app, engine).process([delivery("credited")]), range(2))
+        assert list(outcomes) == [[Outcome.APPLIED]] * 2
+    assert [found is own for found, own in pairs] == [True, True]
+
+
+def test_all_psycopg_io_passes_through_wait(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`async_transaction` depends on this undocumented method."""
+    with psycopg.connect(database_url) as connection, monkeypatch.context() as patch:
+        patch.setattr(connection, "wait", lambda *_, **__: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            connection.execute("SELECT 1")
