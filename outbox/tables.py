@@ -27,6 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.types import UserDefinedType
 
+from outbox.postgres.schema import COLUMNS
 from outbox.settings import check_schema
 
 
@@ -52,7 +53,7 @@ def metadata(schema: str = "public") -> MetaData:
     meta = MetaData(schema=check_schema(schema))
     now = text("clock_timestamp()")
     time = DateTime(timezone=True)
-    Table(
+    outbox = Table(
         "outbox",
         meta,
         Column(
@@ -221,6 +222,16 @@ def metadata(schema: str = "public") -> MetaData:
             doc="whether the refusal lasts until `outbox new-epoch`",
         ),
         info={"doc": "The last renewal of the publisher lease, which distinguishes this database from its copies."},
+    )
+    Table(
+        "outbox_delayed",
+        meta,
+        *(Column(c.name, c.type, nullable=c.nullable, doc="as in `outbox`") for c in outbox.c if c.name in COLUMNS),
+        Column("created_at", time, nullable=False, doc="insertion time of the outbox row"),
+        Column("due_at", time, nullable=False, doc="the job's scheduled time"),
+        PrimaryKeyConstraint("topic", "event_id"),
+        Index("outbox_delayed_due", "topic", "due_at"),
+        info={"doc": "Copies of long-delayed jobs. The relay moves each back to `outbox` shortly before it is due."},
     )
     return meta
 

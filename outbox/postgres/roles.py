@@ -31,6 +31,8 @@ PUBLISHING: Final[Privileges] = {
 }
 #: Additional privileges for refusing relays on copies of the database.
 LEASING: Final[Privileges] = {"outbox_lease": "SELECT, INSERT, UPDATE"}
+#: Additional privileges for keeping long-delayed jobs outside the outbox.
+DELAYING: Final[Privileges] = {"outbox": "INSERT", "outbox_delayed": "SELECT, INSERT, UPDATE, DELETE"}
 #: Additional privileges for retention, dropping a group, and a restore into another cluster.
 MAINTENANCE: Final[Privileges] = {
     "outbox": "UPDATE",
@@ -65,7 +67,9 @@ def merge_privileges(first: Privileges, second: Privileges) -> Privileges:
     return {table: ", ".join(filter(None, (first.get(table), second.get(table)))) for table in {**first, **second}}
 
 
-_READING: Final[Privileges] = dict.fromkeys((*PUBLISHING, *LEASING, "outbox_default", "outbox_events"), "SELECT")
+_READING: Final[Privileges] = dict.fromkeys(
+    (*PUBLISHING, *LEASING, *DELAYING, "outbox_default", "outbox_events"), "SELECT"
+)
 #: INSERT is limited to these columns, because a forged transaction ID or position would mislead the relay. SELECT is
 #: needed because `outbox_record` returns the ID.
 _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
@@ -75,7 +79,7 @@ ROLES: Final[Mapping[str, Role]] = {
     "writer": Role("records events", {"outbox": _RECORDING}),
     "relay": Role(
         "runs `outbox relay`",
-        merge_privileges({**PUBLISHING, **LEASING}, MAINTENANCE),
+        merge_privileges({**PUBLISHING, **LEASING}, merge_privileges(MAINTENANCE, DELAYING)),
         owns="outbox",
         triggers="outbox_rules",
         sees_sessions=True,

@@ -230,7 +230,7 @@ def test_copied_id_of_a_running_transaction_does_not_reorder_events(move: Move) 
 
 def downgrade(harness: RelayHarness) -> None:
     harness.db.execute("""
-        DROP TABLE public.outbox_lease;
+        DROP TABLE public.outbox_lease, public.outbox_delayed;
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
         UPDATE public.outbox_schema_version SET version_num = 'outbox_0006'
