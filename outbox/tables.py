@@ -27,7 +27,6 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.types import UserDefinedType
 
-from outbox.postgres.schema import COLUMNS
 from outbox.settings import check_schema
 
 
@@ -226,7 +225,11 @@ def metadata(schema: str = "public") -> MetaData:
     Table(
         "outbox_delayed",
         meta,
-        *(Column(c.name, c.type, nullable=c.nullable, doc="as in `outbox`") for c in outbox.c if c.name in COLUMNS),
+        *(
+            Column(column.name, column.type, nullable=column.nullable, doc="as in `outbox`")
+            for column in outbox.columns
+            if column.name not in ("position", "xid", "created_at")
+        ),
         Column("created_at", time, nullable=False, doc="insertion time of the outbox row"),
         Column("due_at", time, nullable=False, doc="the job's scheduled time"),
         PrimaryKeyConstraint("topic", "event_id"),

@@ -6,6 +6,7 @@ Invariants:
 * The ledger row of a waiting event is never purged, and a dead letter never expires before its ledger row.
 * An event can be dead-lettered, purged from the ledger, redelivered and applied. That ledger row is retained while the
   dead letter exists, because requeuing it would otherwise apply the event again.
+* The row of a cancelled job is never purged: the job may be due in years, and its copy released then.
 * Deletions are bounded and skip locked rows.
 """
 
@@ -34,6 +35,8 @@ from outbox.postgres.partitions import Partitions, covered_until
 _DAY_MS = 86_400_000
 #: Pages of entity_versions scanned per cleanup call (128 MiB).
 _PAGES_PER_SCAN = 1 << 14
+#: Unexpired rows that may move to the default partition when theirs is dropped. The ledger is locked meanwhile.
+_MAX_LATE_ROWS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +165,8 @@ class LedgerPartitions:
     def __init__(self, schema: str) -> None:
         self.schema = schema
         self._partitions = Partitions(schema, "processed_messages", "event_id", _timestamp_ms, _first_id)
-        self._held: dict[str, datetime] = {}  # old partitions, with the processed_at that prevents dropping them
+        self._held: dict[str, datetime] = {}  # old partitions, with a processed_at that prevents dropping them
+        self._late: dict[str, str | None] = {}  # during `drop_expired`: each partition's unexpired rows, as JSON
 
     def create(self, connection: Connection, days: int, ahead: int) -> int:
         """Create current and future ledger partitions of `days` days of UUIDv7 IDs, and return how many.
@@ -193,59 +197,70 @@ class LedgerPartitions:
     def drop_expired(self, connection: Connection, before: datetime) -> str | None:
         """Drop the oldest expired managed partition, which holds rows of all consumers, and return its name.
 
-        A partition is expired if its UUIDv7 range precedes `before`, no row was processed later (IDs can be much older
-        than their events), and none of its events is waiting. See `outbox.postgres.partitions.Partitions.drop_oldest`.
+        A partition is expired if its UUIDv7 range precedes `before`, none of its events is waiting, and few rows were
+        processed later (delayed jobs have old IDs). Those rows move to the default partition. See
+        `outbox.postgres.partitions.Partitions.drop_oldest`.
 
         The search for later rows uses processed_messages_time and reads the pages not yet summarized. After one second
-        it is deferred to a later call. A match is cached to avoid repeating the search.
+        it is deferred to a later call. An excess is cached to avoid repeating the search.
 
         Args:
             connection: In autocommit mode.
         """
-        return self._partitions.drop_oldest(
-            connection,
-            lambda found: self._is_expired(connection, found, before),
-            lambda found: self._retain_for_dead_letters(connection, found),
-        )
+        try:
+            return self._partitions.drop_oldest(
+                connection,
+                lambda found: self._is_expired(connection, found, before),
+                lambda found: self._reinsert_retained(connection, found, before),
+            )
+        finally:
+            self._late.clear()
 
-    def _retain_for_dead_letters(self, connection: Connection, partition: Partition) -> sql.Composed | None:
-        """Return an INSERT of the partition's finished events that still have a dead letter. Scans dead_letters_event.
+    def _reinsert_retained(self, connection: Connection, partition: Partition, before: datetime) -> sql.Composed | None:
+        """Return an INSERT of the rows that are unexpired, cancelled, or finished with a remaining dead letter.
 
-        The search needs no lock: a later change to a row sets processed_at, which prevents the drop.
+        Scans the partition and dead_letters_event. The search needs no lock: a later change to a row sets processed_at,
+        which prevents the drop.
         """
         search = """
             SELECT json_agg(p)::text FROM {processed_messages} p
-            WHERE p.event_id >= %(low)s::uuid AND p.event_id < %(high)s::uuid AND outcome <> 'dead'
-                AND (consumer, event_id) IN (
+            WHERE p.event_id >= %(low)s::uuid AND p.event_id < %(high)s::uuid AND processed_at < %(before)s
+                AND (outcome = 'cancelled' OR outcome <> 'dead' AND (consumer, event_id) IN (
                     SELECT consumer, event_id FROM {dead_letters}
-                    WHERE event_id >= %(low)s::uuid AND event_id < %(high)s::uuid)
+                    WHERE event_id >= %(low)s::uuid AND event_id < %(high)s::uuid))
         """
-        bounds = {"low": _first_id(partition.low), "high": _first_id(partition.high)}
-        [(rows,)] = execute(connection, qualify(self.schema, search), bounds)
-        if rows is None:
-            return None
-        insert = sql.SQL("INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {rows})")
-        return insert.format(table=sql.Identifier(self.schema, "processed_messages"), rows=rows)
+        bounds = {"low": _first_id(partition.low), "high": _first_id(partition.high), "before": before}
+        [(expired,)] = execute(connection, qualify(self.schema, search), bounds)
+        table = sql.Identifier(self.schema, "processed_messages")
+        select = sql.SQL("SELECT * FROM json_populate_recordset(NULL::{}, {})")
+        selects = [select.format(table, rows) for rows in (expired, self._late[partition.name]) if rows]
+        return sql.SQL("INSERT INTO {} {}").format(table, sql.SQL(" UNION ALL ").join(selects)) if selects else None
 
     def _is_expired(self, connection: Connection, partition: Partition, before: datetime) -> bool:
+        """Check a partition. The second check, under the lock, also requires that the unexpired rows are unchanged."""
         if partition.high > before.timestamp() * 1000:
             return False
         if partition.name in self._held and self._held[partition.name] >= before:
             return False
-        table = sql.Identifier(partition.schema, partition.name)
-        recent = sql.SQL("SELECT processed_at FROM {} WHERE processed_at >= %s LIMIT 1").format(table)
+        late = sql.SQL("""
+            SELECT count(*), min(processed_at), json_agg(p ORDER BY consumer, event_id)::text
+            FROM (SELECT * FROM {} WHERE processed_at >= %s LIMIT %s) p
+        """).format(sql.Identifier(partition.schema, partition.name))
         waiting = "SELECT FROM {message_failures} WHERE event_id >= %s::uuid AND event_id < %s::uuid LIMIT 1"
         try:
             with isolation.transaction(connection):
                 connection.execute("SET LOCAL statement_timeout = '1s'")
                 connection.execute("SET LOCAL enable_seqscan = off")
-                if row := execute(connection, recent, (before,), binary=True).fetchone():
-                    self._held[partition.name] = row[0]
-                    return False
                 bounds = (_first_id(partition.low), _first_id(partition.high))
-                return execute(connection, qualify(self.schema, waiting), bounds).fetchone() is None
+                if execute(connection, qualify(self.schema, waiting), bounds).fetchone() is not None:
+                    return False
+                [(count, oldest, rows)] = execute(connection, late, (before, _MAX_LATE_ROWS + 1), binary=True)
         except psycopg.errors.QueryCanceled:
             return False
+        if count > _MAX_LATE_ROWS:
+            self._held[partition.name] = oldest
+            return False
+        return bool(self._late.setdefault(partition.name, rows) == rows)
 
 
 class RowCleanup(ConsumerQueries):
@@ -259,9 +274,9 @@ class RowCleanup(ConsumerQueries):
     def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
         """Delete up to `limit` ledger rows and `limit` versions last changed before `before`, for all consumers.
 
-        Ledger rows come from the default partition (non-UUIDv7 IDs), excluding waiting events and finished events that
-        still have a dead letter. Scans both tables and locks only the deleted rows. entity_versions can be large and
-        has no index on age, so each call scans the next range of pages.
+        Ledger rows come from the default partition (old or non-UUIDv7 IDs), excluding waiting events, cancelled jobs
+        and finished events that still have a dead letter. Scans both tables and locks only the deleted rows.
+        entity_versions can be large and has no index on age, so each call scans the next range of pages.
 
         `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
         its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
@@ -274,7 +289,8 @@ class RowCleanup(ConsumerQueries):
             return 0
         statement = sql.SQL("""
             DELETE FROM {table} WHERE ctid = ANY (ARRAY(
-                SELECT ctid FROM {table} p WHERE processed_at < %s AND outcome <> 'waiting' AND NOT EXISTS (
+                SELECT ctid FROM {table} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
+                AND NOT EXISTS (
                     SELECT FROM {dead_letters} d
                     WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
                 LIMIT %s FOR UPDATE SKIP LOCKED))

@@ -13,7 +13,7 @@ from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
-from outbox.postgres.roles import MAINTENANCE
+from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
 from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
@@ -68,7 +68,7 @@ class PublishingState:
 def check_outbox(
     connection: Connection, store: Store, settings: RelaySettings, known: OutboxFacts
 ) -> Iterator[Finding]:
-    yield check_purge_privileges(connection, settings.schema_name, MAINTENANCE)
+    yield check_purge_privileges(connection, settings.schema_name, merge_privileges(MAINTENANCE, DELAYING))
     yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
     candidate = Candidate.read(store, connection)

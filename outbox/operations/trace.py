@@ -66,6 +66,7 @@ def trace(
                 store.events.now(connection),
                 store.schema,
                 event,
+                delayed=store.delayed.find(connection, event_id),
                 searched=searched,
                 payload=store.events.payload(connection, event.position) if event and payload else None,
                 kept_since=store.events.retained_since(connection),
@@ -78,6 +79,8 @@ def trace(
                 found = replace(
                     found, sealed=sealed, batch=batch, relays=relays, stream=_stream(store, connection, settings, event)
                 )
+            elif found.delayed:
+                found = replace(found, stream=found.delayed.topic)
             elif failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None):
                 found = replace(found, stream=failure.stream)
             declared = {

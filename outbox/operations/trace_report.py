@@ -10,7 +10,7 @@ from typing import Literal
 
 from outbox.envelope import is_queue
 from outbox.extension import FailureRecord, LedgerRow
-from outbox.store import OutboxRow, SealedBatch
+from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import JobState, queue_of
@@ -82,6 +82,7 @@ class Trace:
         job: For a queue, the job's state in Redis, without its fields or result.
         ledger, dead, waiting: Rows of the consumer tables. None if those are in another database or schema.
         redis_error: The error from a failed Redis request.
+        delayed: The copy of a long-delayed job.
     """
 
     id: uuid.UUID
@@ -104,11 +105,12 @@ class Trace:
     dead: list[FailureRecord] | None = None
     waiting: list[FailureRecord] | None = None
     redis_error: str | None = None
+    delayed: DelayedCopy | None = None
 
     @property
     def known(self) -> bool:
         """Whether any record of the event was found."""
-        return bool(self.event or self.job or self.ledger or self.dead or self.waiting)
+        return bool(self.event or self.delayed or self.job or self.ledger or self.dead or self.waiting)
 
     @property
     def steps(self) -> list[TraceStep]:
@@ -118,6 +120,10 @@ class Trace:
 
 def _recorded(found: Trace) -> Iterator[TraceStep]:
     event = found.event
+    if copy := found.delayed:
+        due = f"{copy.due_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
+        yield TraceStep(copy.recorded_at, "outbox", f"recorded, and kept in outbox_delayed until shortly before {due}")
+        return
     if event is not None:
         yield TraceStep(
             event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
@@ -161,7 +167,12 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
 
 def _published(found: Trace) -> Iterator[TraceStep]:
     event, batch, place = found.event, found.batch, "queue" if found.stream and is_queue(found.stream) else "stream"
-    if event is None:
+    if found.delayed and not found.job:
+        do = "the relay republishes it unless it was cancelled; see `outbox status`"
+        yield TraceStep(
+            None, place, found.redis_error or "not in Redis", "unknown" if found.redis_error else "open", do
+        )
+    if event is None or found.delayed:
         return
     if not found.sealed:
         age = (found.now - event.recorded_at).total_seconds()
@@ -240,7 +251,7 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
             yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {row.consumer}")
     for group in found.groups:
         # A job's own state is more precise than its queue's progress.
-        if (group.name not in outcomes and not found.job) or group.state == "pending":
+        if (group.name not in outcomes and not (found.job or found.delayed)) or group.state == "pending":
             yield _delivery_step(found, group, group.name in outcomes)
     for failure in found.waiting or ():
         why = {"no_handler": "a handler for its type", "gap": "earlier versions"}.get(failure.reason, "a retry")

@@ -11,6 +11,7 @@ batch number stands by and retries later.
 * `lease`, `succession`: refusing relays on copies of the database.
 * `backpressure`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.
+* `delayed_jobs`: keeping long-delayed jobs outside the outbox.
 * `maintenance`, `retention`: creating partitions and removing expired events.
 * `context`, `streams`, `failures`: shared connections and cached stream state.
 """

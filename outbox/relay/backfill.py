@@ -10,10 +10,11 @@ import logging
 import secrets
 import time
 
-from outbox.envelope import wire
+from outbox.envelope import ROW, RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
 from outbox.relay.backfill_range import BackfillRange
 from outbox.relay.context import RelayContext
+from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
@@ -32,13 +33,14 @@ _REPLY_BYTES = 1 << 17
 #: For _ACTIVE_SECONDS after a reply, poll at this interval for the next request.
 _POLL_SECONDS, _ACTIVE_SECONDS = 0.05, 3.0
 _REMIND_SECONDS = 60.0
+_HEADERS = ROW.index("headers")
 
 
 class BackfillServer:
     """Polls for backfill requests and replies to them."""
 
-    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker) -> None:
-        self._context, self._streams, self._epochs = context, streams, epochs
+    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
+        self._context, self._streams, self._epochs, self._delayed = context, streams, epochs, delayed
         self._channel = backfill_channel(context.transport)
         self._full_poll, self._active_poll, self._warning = Timer(), Timer(), Timer()
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
@@ -95,7 +97,9 @@ class BackfillServer:
         listed, entries, size = [], list[dict[bytes, bytes]](), 0
         wanted = set(map(str, span.request.wanted))
         for rows in span.page(span.listable, _PAGE_EVENTS, None, until):
-            queued = channel.outstanding(span.stream, [row[1] for row in rows]) if is_queue(span.stream) else set()
+            queued = self._unfinished_jobs(channel, span, rows) if is_queue(span.stream) else set()
+            if queued is None:
+                return None
             for row in rows:
                 data, event_id, event_type = row[:3]
                 if event_id not in queued:
@@ -106,6 +110,17 @@ class BackfillServer:
         if is_queue(span.stream) and not span.is_unchanged():  # lost jobs would appear finished
             return None
         return span.reply(listed=listed, entries=entries)
+
+    def _unfinished_jobs(self, channel: BackfillChannel, span: BackfillRange, rows: list[Row]) -> set[str] | None:
+        """Return the IDs of unfinished jobs, or None if that is unknown until the queue has caught up.
+
+        A long-delayed job counts as acknowledged. After Redis has lost it, it passes from its copy through the outbox
+        to the queue, so those are checked in that order.
+        """
+        scheduled = [row[1] for row in rows if f'"{RUN_AT}"' in (row[_HEADERS] or "")]
+        found = self._delayed.pending(self._context.connect(), span.stream, scheduled) if scheduled else set()
+        found |= channel.outstanding(span.stream, [row[1] for row in rows])
+        return found if span.is_published or found.issuperset(scheduled) else None
 
     def _publish(self, span: BackfillRange, until: float) -> BackfillReply | None:
         """Publish a page to the consumer's replay stream, unless a backpressure limit is reached."""

@@ -26,6 +26,7 @@ class BackfillRange:
 
     Attributes:
         listable: The last batch of the range that the group has finished. It may still deliver events of later ones.
+        is_published: Every batch that the relay knows is in Redis or acknowledged.
     """
 
     def __init__(
@@ -34,6 +35,7 @@ class BackfillRange:
         self._context, self._batches, self._connection = context, context.store.batches, context.connect()
         self.consumer, self.stream, self.request, self._state = consumer, stream, request, state
         self.after = self.through = self.listable = self._events = 0
+        self.is_published = False
         self._position = request.after
         self._expired: Literal["certain", "possible"] | None = None
 
@@ -69,6 +71,7 @@ class BackfillRange:
         # The relay never republishes these batches, even if Redis loses data.
         finished = stream.acked.get(self.consumer, stream.needed)
         newest = max(stream.seq, finished)
+        self.is_published = stream.seq <= max(finished, self._state.marker.seq if self._state.marker else 0)
         acked, started = self._group_progress() or (0, newest)
         self.through = max(finished, min(started, newest))
         position = _POSITION.fullmatch(request.after or "")

@@ -8,6 +8,7 @@ from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.context import Counts, RelayContext
+from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
@@ -28,6 +29,7 @@ class StreamInspector:
         backpressure: Backpressure,
         failures: StreamFailures,
         catch_up: CatchUp,
+        delayed: DelayedJobs,
     ) -> None:
         self._context = context
         self._streams = streams
@@ -35,6 +37,7 @@ class StreamInspector:
         self._backpressure = backpressure
         self._failures = failures
         self._catch_up = catch_up
+        self._delayed = delayed
         self._trimmer = Trimmer(context, streams)
         self._pending: list[str] = []  # streams left to inspect in this pass
         self.timer = Timer()
@@ -46,7 +49,8 @@ class StreamInspector:
         """
         connection, until = self._context.connect(), self._context.slice_deadline()
         if not self._pending:
-            self._pending = self._trimmer.write_retention_metadata(connection, self._epochs.identity)
+            queues = self._delayed.start_pass(connection)
+            self._pending = self._trimmer.write_retention_metadata(connection, self._epochs.identity, queues)
             self._failures.retain({*self._pending, *self._streams})
         self._streams.load_groups(connection)  # on every call, because a new stream has no groups loaded
         while self._pending:
@@ -54,18 +58,19 @@ class StreamInspector:
             if time.monotonic() >= until or self._context.stopping.is_set():
                 break
         if not self._pending:
-            self.timer.reset(self._context.settings.trim_seconds)
+            self.timer.reset(0 if self._delayed.has_backlog else self._context.settings.trim_seconds)
             self._streams.load_groups(connection)
 
     def _inspect(self, connection: Connection, name: str, counts: Counts) -> None:
         stream = self._streams.get(name)
         self._failures.uninspectable.discard(name)
         try:
+            through = self._delayed.run(connection, name)
             if stream is None:
                 self._trimmer.trim_idle(name)
                 self._failures.clear(name)
                 return
-            missing = self._trimmer.inspect(connection, name, self._epochs.current)
+            missing = self._trimmer.inspect(connection, name, self._epochs.current, through)
         except TransportUnavailable:
             raise
         except TransportError as error:

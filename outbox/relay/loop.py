@@ -23,6 +23,7 @@ from outbox.relay.backfill import BackfillServer
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.context import Counts, RelayContext
+from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.inspection import StreamInspector
@@ -75,8 +76,9 @@ class Relay:
         self._sealer = Sealer(context, epochs)
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
         self._catch_up = CatchUp(context, streams, epochs, backpressure, failures)
-        self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up)
-        self._backfills = BackfillServer(context, streams, epochs)
+        delayed = DelayedJobs(context, streams, epochs, self._sealer)
+        self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up, delayed)
+        self._backfills = BackfillServer(context, streams, epochs, delayed)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Iterable
+from dataclasses import replace
 
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Stream, Streams, is_other_outbox
@@ -27,7 +29,7 @@ class Trimmer:
         self._declared: dict[str, list[str]] = {}  # groups by stream, including streams without retained batches
         self._trimmed: dict[str, bool] = {}  # whether trimming was effective at the last inspection
 
-    def write_retention_metadata(self, connection: Connection, outbox: str) -> list[str]:
+    def write_retention_metadata(self, connection: Connection, outbox: str, also: Iterable[str]) -> list[str]:
         """Store in each stream's metadata the recording time of the oldest event that could be redelivered.
 
         Ledgers must be retained back to that time, because a recreated group can receive any event in the outbox, and
@@ -36,6 +38,7 @@ class Trimmer:
 
         Args:
             outbox: This outbox's identity. Streams owned by another outbox are skipped.
+            also: Further streams, which may have neither batches nor groups.
 
         Returns:
             The stream names.
@@ -43,7 +46,7 @@ class Trimmer:
         self._declared = {}
         for group in self._context.store.groups.all(connection):
             self._declared.setdefault(group.stream, []).append(group.name)
-        owners = self._context.transport.owners(sorted({*self._streams, *self._declared}))
+        owners = self._context.transport.owners(sorted({*self._streams, *self._declared, *also}))
         streams = [name for name, owner in owners.items() if not is_other_outbox(owner, outbox)]
         keep, stream_keep = (
             self._context.settings.retention_seconds,
@@ -76,11 +79,14 @@ class Trimmer:
             self._context.observe(Trimmed(name, state.trimmed))
         return state
 
-    def inspect(self, connection: Connection, name: str, epoch: int) -> int:
+    def inspect(self, connection: Connection, name: str, epoch: int, through: int | None) -> int:
         """Store the progress of a stream's groups and trim the entries that all have acknowledged.
 
         Progress is ignored for batches of another epoch or outbox, which may reuse numbers. It is also ignored when
         entries are missing, because a group may have skipped them.
+
+        Args:
+            through: A queue's progress according to `DelayedJobs.run`, which replaces that reported by Redis.
 
         Returns:
             The number of externally deleted entries that a group may have missed.
@@ -96,6 +102,8 @@ class Trimmer:
             following = self._context.store.batches.of_stream(connection, name, stream.needed, 1)
             needed = following[0][0].seq - 1 if following else stream.seq
             state = self._trim(name, list(stream.acked), keep, needed)
+        if through is not None:
+            state = replace(state, groups=[replace(group, acked=through) for group in state.groups])
         stream.length, stream.inspected = state.length, True
         stream.awaits_consumer = is_queue(name) and not state.groups and state.length > 0
         known: set[str] = set()
@@ -127,5 +135,7 @@ def _is_declared(group: GroupState) -> bool:
 
 
 def _lagging(state: StreamState) -> list[GroupState]:
-    """Return the groups that have unacknowledged entries."""
-    return [group for group in state.groups if group.pending or group.undelivered or group.acked is None]
+    """Return the groups that have unacknowledged entries. Delayed jobs have not run, so they need no ledger row."""
+    return [
+        group for group in state.groups if group.pending or group.undelivered > group.delayed or group.acked is None
+    ]

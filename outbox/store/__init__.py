@@ -4,6 +4,7 @@
 * `windows`: reading new and sealed events.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.
+* `delayed`: copies of long-delayed jobs.
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `retention`: creating partitions and removing expired rows.
 * `events`, `status`: operator queries.
@@ -16,6 +17,7 @@ from __future__ import annotations
 from outbox.postgres.partitions import Partitions
 from outbox.store import moves
 from outbox.store.batches import BatchQueries, StreamHead, StreamPart
+from outbox.store.delayed import DelayedCopy, DelayedQueries
 from outbox.store.epochs import EpochQueries
 from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, SelectionSummary
 from outbox.store.groups import Group, GroupProgress, GroupQueries
@@ -48,6 +50,7 @@ __all__ = [
     "Batch",
     "Connection",
     "DatabaseFacts",
+    "DelayedCopy",
     "Group",
     "GroupProgress",
     "OpenTransaction",
@@ -87,6 +90,7 @@ class Store:
         self.batches = BatchQueries(statements)
         self.groups = GroupQueries(statements)
         self.pauses = PauseQueries(statements)
+        self.delayed = DelayedQueries(statements)
         self.epochs = EpochQueries(statements)
         self.leases = LeaseQueries(statements)
         self.partitions = PartitionQueries(statements, partitions)

@@ -12,6 +12,7 @@ import psycopg
 from psycopg import sql
 
 from outbox.envelope import ROW
+from outbox.postgres.schema import COLUMNS
 from outbox.store import moves
 
 Connection = psycopg.Connection[Any]
@@ -51,6 +52,7 @@ class Statements:
         self.schema = schema
         self.names: dict[str, sql.Composable] = {
             "batch": sql.SQL(_BATCH),
+            "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "row": sql.SQL(_ROW),
             "in_window": sql.SQL(_IN_WINDOW),
             "selected": sql.SQL(_SELECTED),
@@ -65,6 +67,7 @@ class Statements:
                 "outbox_group",
                 "outbox_pause",
                 "outbox_lease",
+                "outbox_delayed",
             )
         }
 

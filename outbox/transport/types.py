@@ -282,6 +282,7 @@ class GroupState:
         idle_seconds: Time since the last request by any of the group's consumers, or None if it has none.
         basis: Label of the batch that `acked` was derived from, which may belong to another outbox.
         orphaned: Pending jobs with an expired or lost claim. None for streams.
+        delayed: The jobs among `undelivered` that are delayed.
     """
 
     name: str
@@ -293,6 +294,7 @@ class GroupState:
     idle_seconds: float | None = field(default=None, compare=False)
     basis: str = field(default="", compare=False)
     orphaned: int | None = field(default=None, compare=False)
+    delayed: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

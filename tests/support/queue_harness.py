@@ -31,6 +31,7 @@ KEYS = {
     "claims": "zset",
     "delayed": "zset",
     "batches": "zset",
+    "cancelled": "zset",
     "completed": "zset",
     "failed": "zset",
     "relay": "hash",

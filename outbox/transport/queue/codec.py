@@ -99,6 +99,7 @@ def parse_stream_state(
                 float(idle_ms) / 1000 if idle_ms != b"-1" else None,
                 marker.label if marker else "",
                 queue_state[4],
+                queue_state[3],
             )
         ]
         if group

@@ -11,12 +11,15 @@
 --            group    the owning consumer
 --            asked    time of the last worker poll, in milliseconds
 --            turn     number of claimed jobs, which drives the priority rotation
+--            stored   epoch:batch. The outstanding jobs of batches up to this one have copies in PostgreSQL, and the
+--                     queue has every job that has a copy. Any other value makes the relay compare the two.
 -- Other keys under the prefix:
 --          list  :ready:high, :ready:normal, :ready:low   IDs of ready jobs, next first
 --          hash  :processing  ID -> owning process
 --          zset  :claims      ID -> claim expiry, in milliseconds by the server's clock
 --          zset  :delayed     ID -> due time, in milliseconds
 --          zset  :batches     ID of every outstanding job -> batch number, or +inf for none
+--          zset  :cancelled   IDs of cancelled delayed jobs, until the relay has deleted their copies
 --          zset  :completed, :failed   recently removed IDs -> time; :failed has every outcome except completed
 --          hash  :job:<id>    the wire fields (without data once the job has left the queue), plus:
 --            :status  delayed, ready, running, waiting, completed, failed or cancelled
@@ -34,7 +37,7 @@ local call, base, metadata = redis.call, KEYS[1], KEYS[2]
 local high, normal, low = base .. ':ready:high', base .. ':ready:normal', base .. ':ready:low'
 local processing, claims, delayed = base .. ':processing', base .. ':claims', base .. ':delayed'
 local batches, completed, failed = base .. ':batches', base .. ':completed', base .. ':failed'
-local job = base .. ':job:'
+local cancelled, job = base .. ':cancelled', base .. ':job:'
 
 local function clock()  -- milliseconds, with a fraction
   local now = call('TIME')
@@ -69,6 +72,10 @@ local function read_marker(n)  -- the marker ('' for none) and the outstanding j
   if outstanding < 0 then return '', nil end
   if outstanding > 0 and n.all + n.batches == 0 then return '', outstanding end  -- the marker outlived the jobs
   return batch, outstanding
+end
+
+local function count_missing(n, outstanding)
+  return outstanding and math.max(math.abs(outstanding - n.all), math.abs(outstanding - n.batches)) or 0
 end
 
 local function job_fields(id, ...)  -- the given job fields; empty if the key has the wrong type

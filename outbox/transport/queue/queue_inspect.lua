@@ -4,10 +4,10 @@
 -- ARGV[1]  'state', 'after', 'job' or 'jobs'
 --
 -- 'state'  ARGV[2] 'ended' also counts finished jobs, which reads thousands of keys. Returns {outstanding, missing,
---          marker, group, running, ID with the earliest claim expiry, lowest outstanding batch, ready plus delayed,
---          milliseconds since the last poll (-1 for never), high, normal, low, delayed, running without a valid claim,
---          time the oldest ready job became ready, next due time, status counts of :completed and :failed, current
---          time}. Absent values are ''.
+--          marker, group, running, ID with the earliest claim expiry, lowest outstanding batch after `stored`,
+--          ready plus delayed, milliseconds since the last poll (-1 for never), high, normal, low, delayed, running
+--          without a valid claim, time the oldest ready job became ready, next due time, status counts of :completed
+--          and :failed, current time}. Absent values are ''.
 -- 'after'  ARGV[2] batch number, ARGV[3] limit. Returns the outstanding IDs of later batches, newest first.
 -- 'job'    ARGV[2] ID. Returns {id, deadline or '', flat field list}, or {} for an unknown job.
 -- 'jobs'   ARGV[2] status, ARGV[3] limit, ARGV[4] offset. Returns a list in the format of 'job'.
@@ -46,9 +46,11 @@ elseif ARGV[1] == 'jobs' then
 end
 
 local marker, outstanding = read_marker(n)
-local missing = outstanding and math.max(math.abs(outstanding - n.all), math.abs(outstanding - n.batches)) or 0
+local missing = count_missing(n, outstanding)
 local consumer = call('HMGET', metadata, 'group', 'asked')
-local lowest = call('ZRANGE', batches, 0, 0, 'WITHSCORES')[2] or ''
+local epoch, stored = string.match(call('HGET', metadata, 'stored') or '', '^(%d+):(%d+)$')
+local from = epoch and epoch == string.match(marker, '^%d+') and '(' .. stored or '-inf'
+local lowest = call('ZRANGEBYSCORE', batches, from, '+inf', 'WITHSCORES', 'LIMIT', 0, 1)[2] or ''
 local oldest
 for _, list in ipairs({high, normal, low}) do
   for _, at in ipairs({0, -1}) do

@@ -89,6 +89,7 @@ if damaged then  -- rebuild the counters and :batches from the remaining jobs
     if found[1] == 'running' then call('HSETNX', processing, id, found[2] or '') end
   end
   call('DEL', batches)
+  call('HDEL', metadata, 'stored')
   local ids, indexed = {}, {}
   local function index_new(candidates)  -- returns the IDs not seen before; a duplicate would be reported as missing
     local rest = {}

@@ -49,6 +49,9 @@ for at = 3, #ARGV, 5 do
       or (previous == 'delayed' and call('ZREM', delayed, id)) or 0
     if removed > 0 or previous == 'waiting' then finish(id, 'cancelled', '', '', previous == 'waiting') end
     if removed > 0 then dequeued[#dequeued + 1] = id end
+    if removed > 0 and previous == 'delayed' and call('HEXISTS', metadata, 'stored') == 1 then
+      redis.pcall('ZADD', cancelled, now, id)  -- best effort: the ledger also prevents the job from running
+    end
     reply = previous
   end
 end

@@ -17,6 +17,7 @@ HOLD = Script.of("queue/queue", "queue/queue_hold", flags="allow-oom")
 SETTLE = Script.of("queue/queue", "queue/queue_settle", flags="allow-oom")
 INSPECT = Script.of("queue/queue", "queue/queue_inspect")
 GROUP = Script.of("queue/queue", "queue/queue_group", flags="allow-oom")  # draining a full server needs a consumer
+DELAYED = Script.of("queue/queue", "queue/queue_delayed", flags="allow-oom")
 PUBLISH = Script.of("queue/queue", "redis/pieces", "queue/queue_publish")
 
 

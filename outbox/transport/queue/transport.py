@@ -34,6 +34,7 @@ from outbox.transport.queue.codec import (
     parse_stream_state,
     split_receipt,
 )
+from outbox.transport.queue.delays import QueueDelays
 from outbox.transport.queue.reader import QueueReader
 from outbox.transport.queue.registry import QueueRegistry
 from outbox.transport.queue.scripts import GROUP, INSPECT, PUBLISH, SETTLE, QueueScripts
@@ -81,6 +82,7 @@ class ListTransport(RelayedTransport):
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
         self._admin = JobAdministration(self._scripts, self._registry, kept)
+        self.delays = QueueDelays(self._scripts)
 
     def close(self) -> None:
         self._reader.close()

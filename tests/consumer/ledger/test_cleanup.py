@@ -98,7 +98,10 @@ def test_a_recently_processed_event_with_an_old_id_is_retained(harness: RelayHar
     assert Ledger("ledger").partitions.seconds_ahead(harness.db) > 7 * DAY, "empty future partitions remain"
 
 
-def test_a_retained_partition_does_not_block_dropping_others(harness: RelayHarness) -> None:
+def test_a_retained_partition_does_not_block_dropping_others(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.ledger.retention._MAX_LATE_ROWS", 0)
     old = [create_partition(harness, first, first - 9) for first in (80, 70, 60)]
     queries, now = Ledger("ledger"), Store().events.now(harness.db)
     for days, processed in ((75, "now"), (65, "2020-01-01"), (55, "now")):

@@ -37,7 +37,7 @@ _COMMANDS: dict[str, tuple[int, tuple[str, ...]]] = {
 }
 #: The documented queue keys, without the prefix.
 _DOCUMENTED = re.compile(
-    r"queues|\{queue/(mail|idle)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|completed|failed"
+    r"queues|\{queue/(mail|idle)\}:(relay|ready:(high|normal|low)|processing|claims|delayed|batches|cancelled|completed|failed"
     r"|job:[0-9a-f-]{36})"
 )
 #: Keys whose number does not grow with the jobs: leases, status reports, checkpoints and backfill messages.

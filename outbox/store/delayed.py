@@ -1,0 +1,140 @@
+"""Copies of long-delayed jobs in ``outbox_delayed``.
+
+Invariant: the copy of an unfinished job is deleted only by the statement that records the job in the outbox again.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from psycopg.types.json import Jsonb
+
+from outbox.store.server import is_readable
+from outbox.store.statements import Connection, Statements
+
+_RELEASE = """
+    WITH released AS (
+        DELETE FROM {outbox_delayed} WHERE topic = %(topic)s AND {fence} AND event_id = ANY (ARRAY(
+            SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND SELECTION))
+        RETURNING *
+    )
+    INSERT INTO {outbox} ({columns}) SELECT {columns} FROM released ORDER BY due_at, event_id
+"""
+_RELEASE_DUE = _RELEASE.replace(
+    "SELECTION", "due_at <= to_timestamp(%(until)s::float8) ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"
+)
+_RELEASE_BY_ID = _RELEASE.replace("SELECTION", "event_id = ANY (%(ids)s::uuid[]) ORDER BY event_id FOR UPDATE")
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedCopy:
+    """A row of ``outbox_delayed`` without its payload."""
+
+    topic: str
+    recorded_at: datetime
+    due_at: datetime
+
+
+class DelayedQueries:
+    """Queries on ``outbox_delayed``. Statements that wait for row locks take them in ID order."""
+
+    def __init__(self, statements: Statements) -> None:
+        self._sql = statements
+
+    def topics(self, connection: Connection) -> set[str]:
+        """Return the topics that have copies. Skip-scans outbox_delayed_pkey."""
+        rows = connection.execute(
+            self._sql("""
+            WITH RECURSIVE topics AS (
+                (SELECT topic FROM {outbox_delayed} ORDER BY topic LIMIT 1)
+                UNION ALL
+                SELECT (SELECT topic FROM {outbox_delayed} d WHERE d.topic > topics.topic ORDER BY topic LIMIT 1)
+                FROM topics WHERE topic IS NOT NULL
+            )
+            SELECT topic FROM topics WHERE topic IS NOT NULL
+            """)
+        )
+        return {topic for (topic,) in rows}
+
+    def copy(self, connection: Connection, topic: str, batches: Sequence[int], due_ms: Mapping[str, int]) -> None:
+        """Copy jobs from sealed batches. Scans the batches' ranges of the outbox's primary key.
+
+        Like the queue, this keeps the first of several jobs with one ID. A different due time shows that the queue has
+        replaced that job, so the copy is replaced too.
+
+        Args:
+            due_ms: The due time of each job to copy, by ID, in Unix milliseconds.
+        """
+        connection.execute(
+            self._sql("""
+            INSERT INTO {outbox_delayed} AS d ({columns}, created_at, due_at)
+            SELECT DISTINCT ON (event_id) {columns}, created_at,
+                   to_timestamp((%(due)s ->> event_id::text)::float8 / 1000)
+            FROM {outbox_batch} b, LATERAL (
+                SELECT * FROM {outbox}
+                WHERE position > b.after AND position <= b.last AND topic = %(topic)s
+                  AND NOT pg_visible_in_snapshot(xid, b.prev) AND pg_visible_in_snapshot(xid, b.snap)
+                OFFSET 0  -- keeps the range scan per batch
+            ) job
+            WHERE b.seq = ANY (%(batches)s::bigint[]) AND %(due)s ? event_id::text AND {fence}
+            ORDER BY event_id, position
+            ON CONFLICT (topic, event_id) DO UPDATE
+            SET ({columns}, created_at, due_at) = ROW(excluded.*) WHERE d.due_at <> excluded.due_at
+            """),
+            {"topic": topic, "batches": list(batches), "due": Jsonb(due_ms)},
+        )
+
+    def release_due(self, connection: Connection, topic: str, until: float, limit: int) -> int:
+        """Move up to `limit` jobs due by Unix time `until` to the outbox. Uses outbox_delayed_due."""
+        return connection.execute(self._sql(_RELEASE_DUE), {"topic": topic, "until": until, "limit": limit}).rowcount
+
+    def release(self, connection: Connection, topic: str, ids: Collection[uuid.UUID]) -> int:
+        """Move jobs to the outbox and return their number. Uses outbox_delayed_pkey."""
+        return connection.execute(self._sql(_RELEASE_BY_ID), {"topic": topic, "ids": list(ids)}).rowcount
+
+    def delete(self, connection: Connection, topic: str, ids: Collection[uuid.UUID]) -> None:
+        """Delete the copies of finished jobs. Uses outbox_delayed_pkey."""
+        connection.execute(
+            self._sql("""
+            DELETE FROM {outbox_delayed} WHERE topic = %(topic)s AND {fence} AND event_id = ANY (ARRAY(
+                SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
+                ORDER BY event_id FOR UPDATE))
+            """),
+            {"topic": topic, "ids": list(ids)},
+        )
+
+    def ids(self, connection: Connection, topic: str, first: uuid.UUID, limit: int) -> list[uuid.UUID]:
+        """Return a topic's job IDs from `first`, in order. Uses outbox_delayed_pkey."""
+        query = "SELECT event_id FROM {outbox_delayed} WHERE topic = %s AND event_id >= %s ORDER BY event_id LIMIT %s"
+        return [job_id for (job_id,) in connection.execute(self._sql(query), (topic, first, limit))]
+
+    def pending(self, connection: Connection, topic: str, ids: Collection[str], sealed: str) -> set[str]:
+        """Return the jobs among `ids` that have a copy, or an outbox row that is not visible in the snapshot `sealed`.
+
+        One statement, so that it finds a job that is being released. Uses outbox_delayed_pkey and outbox_xid.
+        """
+        rows = connection.execute(
+            self._sql("""
+            SELECT event_id::text FROM {outbox_delayed} WHERE topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
+            UNION ALL
+            SELECT event_id::text FROM {outbox}
+            WHERE xid >= pg_snapshot_xmin(%(sealed)s::pg_snapshot) AND {fence}
+              AND NOT pg_visible_in_snapshot(xid, %(sealed)s::pg_snapshot)
+              AND topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
+            """),
+            {"topic": topic, "ids": list(ids), "sealed": sealed},
+        )
+        return {job_id for (job_id,) in rows}
+
+    def find(self, connection: Connection, job_id: uuid.UUID) -> DelayedCopy | None:
+        """Return a job's copy, or None if it has none or the table is unreadable. One primary key probe per topic."""
+        if not is_readable(connection, self._sql.schema, "outbox_delayed"):
+            return None
+        query = self._sql(
+            "SELECT topic, created_at, due_at FROM {outbox_delayed} WHERE topic = ANY (%s) AND event_id = %s"
+        )
+        row = connection.execute(query, (list(self.topics(connection)), job_id), binary=True).fetchone()
+        return DelayedCopy(*row) if row else None
