@@ -97,7 +97,7 @@ class Retries(ConsumerQueries):
     """The scheduled retries and parked events of one consumer."""
 
     def lease(
-        self, connection: Connection, seconds: float, limit: int, suspects: bool = True
+        self, connection: Connection, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
     ) -> tuple[list[LeasedRetry], float | None]:
         """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
@@ -106,6 +106,7 @@ class Retries(ConsumerQueries):
         Args:
             connection: In autocommit mode.
             suspects: Include events that were started without a recorded outcome. They come first, one per lease.
+            token: Add the events to this lease instead of a new one.
 
         Returns:
             The events, and the seconds until the next one is due (None if there is none).
@@ -136,7 +137,7 @@ class Retries(ConsumerQueries):
                    coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM leased ORDER BY was_due_at, id
         """
-        token = uuid.uuid4()
+        token = token or uuid.uuid4()
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
             parameters = (self.consumer, suspect, number, LEASED_BYTES, token, seconds)
             if rows := self._run(connection, statement, parameters, binary=True).fetchall():
@@ -243,6 +244,18 @@ class Retries(ConsumerQueries):
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, ([row.id for row in rows], lease))
+
+    def renew(self, connection: Connection, leased: Sequence[LeasedRetry], seconds: float) -> None:
+        """Extend the leases to at least `seconds` from now. Skips locked rows, which no other worker can lease."""
+        statement = """
+            UPDATE {message_failures}
+            SET next_attempt_at = greatest(next_attempt_at, clock_timestamp() + make_interval(secs => %s))
+            WHERE id IN (
+                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
+            )
+        """
+        for lease, rows in groupby(leased, key=lambda row: row.lease):
+            self._run(connection, statement, (seconds, [row.id for row in rows], lease))
 
     def wake_successors(self, connection: Connection, reached: Mapping[Entity, int], limit: int) -> None:
         """Make up to `limit` consecutive successors of each version due. Scans message_failures_gap.

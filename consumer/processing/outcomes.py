@@ -120,6 +120,7 @@ class Item:
         reverted: The barrier once found its ledger row missing.
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
+        was_called: Its handler has run without a transaction, and `result` or `failure` is yet to be recorded.
         reconnected: It has had its one immediate retry on a new connection.
         leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
     """
@@ -137,6 +138,7 @@ class Item:
     reverted: bool = False
     in_doubt: Outcome | None = None
     reruns: int = 0
+    was_called: bool = False
     reconnected: bool = False
     on_dead: DeadCallback | None = None
     leased_retry: LeasedRetry | None = field(init=False)
@@ -170,6 +172,12 @@ class Item:
     def is_runnable(self) -> bool:
         """Whether its handler is to be called, provided that the ledger and the version allow it."""
         return self.handler is not None and self.invalid is None and self.failure is None
+
+    @property
+    def needs_direct_call(self) -> bool:
+        """Whether its handler takes no session and has yet to be called."""
+        is_direct = self.handler is not None and not self.handler.transactional
+        return is_direct and self.is_runnable and not self.was_called and self.outcome is None
 
     @property
     def entity(self) -> Entity | None:

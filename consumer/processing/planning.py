@@ -17,9 +17,13 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
 
     Each event is its own unit, in stream order, except that the events of an `on_batch` handler accumulate. A batch
     runs at the end, or just before another event that has one of its keys, so every key keeps its order.
+    Jobs that have succeeded without a transaction are recorded together, first.
     """
     batches: dict[_BatchId, Unit] = {}
     batch_of_key: dict[str, _BatchId] = {}
+    if succeeded := [item for item in items if item.was_called and item.is_runnable]:
+        yield succeeded
+        items = [item for item in items if not (item.was_called and item.is_runnable)]
     for item in _leased_in_version_order(items):
         event = item.event
         if event is None or not item.is_runnable:
