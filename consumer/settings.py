@@ -10,6 +10,9 @@ from pydantic_settings import SettingsConfigDict
 from outbox.errors import SettingsError
 from outbox.settings import SchemaName, Settings
 
+#: A fifth of PostgreSQL's default max_connections.
+_MAX_CONNECTIONS = 20
+
 
 class ConsumerSettings(Settings):
     """Settings of `consumer run`."""
@@ -21,7 +24,13 @@ class ConsumerSettings(Settings):
 
     #: Number of processes that `consumer run` forks (`--processes`). See docs/operations/concurrency.md. Default 1.
     processes: int = Field(default=1, ge=1, le=256)
-    #: Threads per process (`--threads`), each with its own connections. Useful for I/O-bound handlers. Default 1.
+    #: Handlers that run at once, per process and consumer (`--concurrency`). Default 1.
+    concurrency: int = Field(default=1, ge=1, le=10_000)
+    #: Maximum PostgreSQL connections for those handlers, and so the number of them that can be in a transaction.
+    #: Default 20, or `CONSUMER_THREADS` if that is higher.
+    max_connections: int | None = Field(default=None, ge=1, le=10_000)
+    #: Another name for `CONSUMER_CONCURRENCY` in `consumer run` (`--threads`). If both are set, the higher applies.
+    #: Default 1.
     threads: int = Field(default=1, ge=1, le=256)
     #: This process's name in the group; must be unique among running ones. Default: host, process id and a random part.
     process_name: str | None = Field(default=None, min_length=1, max_length=200)
@@ -86,6 +95,11 @@ class ConsumerSettings(Settings):
     #: Days per ledger partition, and the number of partitions created in advance. Defaults 7 and 4.
     ledger_partition_days: int = Field(default=7, ge=1, le=365)
     ledger_partitions_ahead: int = Field(default=4, ge=1, le=100)
+
+    @property
+    def handler_connections(self) -> int:
+        """The number of transactional handlers that a worker runs at once."""
+        return min(self.concurrency, self.max_connections or max(_MAX_CONNECTIONS, self.threads))
 
     def model_post_init(self, context: Any) -> None:
         super().model_post_init(context)

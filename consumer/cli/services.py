@@ -52,7 +52,11 @@ def run(
         int | None,
         typer.Option(help="Number of processes, supervised if more than one; default: CONSUMER_PROCESSES, else 1."),
     ] = None,
-    threads: Annotated[int | None, typer.Option(help="Threads per process; default: CONSUMER_THREADS, else 1.")] = None,
+    threads: Annotated[int | None, typer.Option(help="Another name for --concurrency.")] = None,
+    concurrency: Annotated[
+        int | None,
+        typer.Option(help="Handlers at once, per process and consumer; default: CONSUMER_CONCURRENCY, else 1."),
+    ] = None,
     reload: Annotated[
         bool,
         typer.Option("--reload", help="For development: restart when a Python file changes. Needs the reload extra."),
@@ -84,11 +88,12 @@ def run(
         return
     consumers = [load_or_report(target) for target in targets]
     check_distinct(consumers)
-    concurrency = {"processes": processes, "threads": threads}
-    settings = load_settings(
-        schema, strict, **{name: number for name, number in concurrency.items() if number is not None}
-    )
-    install_console_handler(log_format, processes=settings.processes, threads=settings.threads * len(consumers))
+    given = {"processes": processes, "threads": threads, "concurrency": concurrency}
+    settings = load_settings(schema, strict, **{name: number for name, number in given.items() if number is not None})
+    if concurrency is None:
+        concurrency = max(settings.concurrency, settings.threads) if threads is None else threads
+    settings = settings.model_copy(update={"concurrency": concurrency})
+    install_console_handler(log_format, processes=settings.processes, threads=concurrency * len(consumers))
     check_monkey_patching()
     if settings.processes > 1:
         _run_supervised(consumers, settings)
@@ -121,8 +126,8 @@ def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -
     metrics = create_metrics(settings)
     worker = (
         Worker(consumers[0], settings, observer=metrics)
-        if len(consumers) == settings.threads == 1
-        else WorkerPool(allocate_slots(consumers, settings.threads), settings, observer=metrics)
+        if len(consumers) == 1
+        else WorkerPool(allocate_slots(consumers), settings, observer=metrics)
     )
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds, settings.prefix), metrics),

@@ -394,6 +394,16 @@ class Consumer:
         """Whether any handler, or the `on_dead` callback, is async."""
         return any(function.asynchronous for function in self._functions)
 
+    @property
+    def is_transactional(self) -> bool:
+        """Whether every handler takes a session."""
+        return all(handler.transactional for handler in self._handlers.values())
+
+    @property
+    def has_key_order(self) -> bool:
+        """Whether any handler has `Order.KEY`."""
+        return any(handler.order is Order.KEY for handler in self._handlers.values())
+
     def handler(self, type: str) -> Registered | None:
         """The handler of a type, which may be the catch-all handler, or None."""
         return self._handlers.get(type) or (None if type in self._ignored else self._handlers.get(_CATCH_ALL))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,6 +18,7 @@ from consumer.ledger import Connection, LeasedRetry, Ledger
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import summarize_failures
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
+from consumer.processing.direct_jobs import DirectCaller, skip_duplicates
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
 from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessDied, ProcessingLimits, decode
@@ -71,7 +74,8 @@ class Processor:
         self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(patience_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
-        self._transactions = Transactions(engine, self._ledger, self._lock_wait, consumer.session_config.engine)
+        self._transactions = self._new_transactions()
+        self.direct = DirectCaller(consumer, self._exit_overdue)
         self.reporter = Reporter(consumer, self._limits)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
@@ -94,20 +98,68 @@ class Processor:
         """
         check_thread(self._consumer)
         resumed, self._interrupted = self._interrupted, {}
-        items = [resumed.get(id(each)) or decode(each, self._consumer, self._limits) for each in deliveries]
+        items = [resumed.get(id(each)) or self.decode(each) for each in deliveries]
+        try:
+            if any(item.needs_direct_call for item in items):
+                self._run_one_by_one(items, stopping, progress)
+            else:
+                self.run_items(items, stopping, progress)
+        except DatabaseUnavailable:
+            self._interrupted = {id(item.delivery): item for item in items}
+            raise
+        return items
+
+    def decode(self, delivery: Delivery) -> Item:
+        return decode(delivery, self._consumer, self._limits)
+
+    def run_items(
+        self,
+        items: Sequence[Item],
+        stopping: Callable[[], bool] = lambda: False,
+        progress: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Like `run`, for items that need no direct call. After DatabaseUnavailable, pass the same items again."""
         runner = self._runner(self._transactions, Callbacks(stopping, progress, self._starting, self._exit_overdue))
         try:
             runner.run(items)
         except DatabaseUnavailable:
-            # The barrier cannot check undecodable entries, which have no ledger row, so those run again.
-            self._interrupted = {id(item.delivery): item for item in items if item.event}
+            for item in items:
+                if item.event is None:  # it has no ledger row, so the barrier cannot check its outcome
+                    item.outcome = None
             raise
         self.handler_seconds = runner.single_seconds
         if held := [item for item in items if item.outcome is HELD]:
             self.reporter.held(held)
         else:
             self._lock_wait.lengthen()
-        return items
+
+    def _run_one_by_one(
+        self, items: Sequence[Item], stopping: Callable[[], bool], progress: Callable[[], None]
+    ) -> None:
+        """Record each job before the next starts, so that a crash repeats at most one call."""
+        started = time.monotonic()
+        for item in items:
+            if item.needs_direct_call and not stopping():
+                self.skip_duplicates([item])
+                if item.needs_direct_call:
+                    self.direct.call(item, self._starting)
+            if not item.needs_direct_call:
+                self.run_items([item], (lambda: False) if item.was_called else stopping, progress)
+        self.handler_seconds = time.monotonic() - started
+
+    def skip_duplicates(self, items: Sequence[Item]) -> None:
+        """See `consumer.processing.direct_jobs.skip_duplicates`."""
+        if items:
+            skip_duplicates(items, self._transactions)
+
+    def for_another_thread(self, starting: Callable[[Sequence[Item]], None]) -> Processor:
+        """Return a processor that uses its own connection, and shares the log limits of this one."""
+        other = copy.copy(self)
+        other._starting, other._transactions = starting, self._new_transactions()
+        return other
+
+    def _new_transactions(self) -> Transactions:
+        return Transactions(self._engine, self._ledger, self._lock_wait, self._consumer.session_config.engine)
 
     def process(
         self,
@@ -120,7 +172,7 @@ class Processor:
 
     def record_crash(self, delivery: Delivery) -> Item:
         """Record that a process died while handling this delivery."""
-        item = decode(delivery, self._consumer, self._limits)
+        item = self.decode(delivery)
         item.failure = Failure(ProcessDied("process died while handling this event"), Cause.PROCESS)
         self._runner(self._transactions, Callbacks()).run([item])
         return item
@@ -129,10 +181,12 @@ class Processor:
         """From another thread, before the process exits: roll back the open transaction and begin no other."""
         self._transactions.abort()
 
-    def due(self, seconds: float, limit: int, suspects: bool = True) -> tuple[list[LeasedRetry], float | None]:
+    def due(
+        self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
+    ) -> tuple[list[LeasedRetry], float | None]:
         """Lease events that are due for a retry; see `Ledger.retries.lease`."""
         with self.autocommit() as raw:
-            return self._ledger.retries.lease(raw, seconds, limit, suspects)
+            return self._ledger.retries.lease(raw, seconds, limit, suspects, token)
 
     def leased(self, token: uuid.UUID) -> list[LeasedRetry]:
         """Return the unfinished events of a lease."""
@@ -143,6 +197,11 @@ class Processor:
         """Release leased events that were not started."""
         with self.autocommit() as raw:
             self._ledger.retries.release(raw, waiting)
+
+    def renew(self, leased: Sequence[LeasedRetry], seconds: float) -> None:
+        """Extend the leases of events that this worker still holds."""
+        with self.autocommit() as raw:
+            self._ledger.retries.renew(raw, leased, seconds)
 
     def wake(self) -> None:
         """Make parked events due if their type now has a handler."""

@@ -128,7 +128,9 @@ class Runner:
             claim = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, claim)
             callback = bound_callback(unit[0]) if outcomes[unit[0]] is DEAD else None
-            running = [item for item, outcome in outcomes.items() if callback or (outcome is APPLIED and not item.was_called)]
+            running = [
+                item for item, outcome in outcomes.items() if callback or (outcome is APPLIED and not item.was_called)
+            ]
             if not running:
                 self._commit(outcomes, None)
                 return []

@@ -17,12 +17,12 @@ class ConsumerSlot:
     """One consumer in one process.
 
     Attributes:
-        states: The shared memory of each of its workers.
+        state: The shared memory of its worker.
         crashes: Crash records of previous workers that have not been recovered yet.
     """
 
     consumer: Consumer
-    states: list[WorkerState]
+    state: WorkerState
     crashes: list[CrashRecord] = field(default_factory=list)
 
 
@@ -35,9 +35,9 @@ def check_distinct(consumers: Sequence[Consumer]) -> None:
             )
 
 
-def allocate_slots(consumers: Sequence[Consumer], workers: int = 1) -> list[ConsumerSlot]:
-    """Create the slots of one process, with `workers` workers per consumer."""
-    return [ConsumerSlot(consumer, allocate_states(workers)) for consumer in consumers]
+def allocate_slots(consumers: Sequence[Consumer]) -> list[ConsumerSlot]:
+    """Create the slots of one process."""
+    return list(map(ConsumerSlot, consumers, allocate_states(len(consumers))))
 
 
 def record_crash(slots: Sequence[ConsumerSlot]) -> list[CrashRecord]:
@@ -45,11 +45,11 @@ def record_crash(slots: Sequence[ConsumerSlot]) -> list[CrashRecord]:
 
     A running handler of any consumer explains the crash, so it does not count against the others' fetched deliveries.
     """
-    records = [crash_records(slot.states) for slot in slots]
+    records = [crash_records([slot.state]) for slot in slots]
     explained = any(record.explained for own in records for record in own)
     records = [[replace(record, explained=explained) for record in own] for own in records]
     for slot, own in zip(slots, records, strict=True):
-        slot.crashes = slot.crashes[slot.states[0].recovered_count :] + own
+        slot.crashes = slot.crashes[slot.state.recovered_count :] + own
     return [record for own in records for record in own]
 
 
@@ -57,7 +57,7 @@ def heartbeats(slots: Sequence[ConsumerSlot]) -> dict[str, Heartbeat]:
     """Return heartbeats by loop name: ``worker-0``, or ``wallet/worker-0`` if there are several consumers."""
     states: dict[str, list[WorkerState]] = {}
     for slot in slots:
-        states.setdefault(slot.consumer.name, []).extend(slot.states)
+        states.setdefault(slot.consumer.name, []).append(slot.state)
     return {
         f"{name}/worker-{number}" if len(states) > 1 else f"worker-{number}": state.heartbeat
         for name, own in states.items()

@@ -54,11 +54,11 @@ class _Slot:
 
     @property
     def states(self) -> list[WorkerState]:
-        return [state for consumer in self.consumers for state in consumer.states]
+        return [consumer.state for consumer in self.consumers]
 
 
 class Supervisor:
-    """Runs ``settings.processes`` children, each with ``settings.threads`` workers per consumer.
+    """Runs ``settings.processes`` children, each with one worker per consumer.
 
     Args:
         consumers: The consumers that every child runs.
@@ -76,7 +76,7 @@ class Supervisor:
         metrics: MetricsRenderer | None = None,
     ) -> None:
         self._consumers, self._settings, self._preflight = consumers, settings, preflight
-        self._slots = [_Slot(allocate_slots(consumers, settings.threads)) for _ in range(settings.processes)]
+        self._slots = [_Slot(allocate_slots(consumers)) for _ in range(settings.processes)]
         self._metrics = metrics
         self._forwarder = Forwarder() if metrics else None
         self._monitor: int | None = None
@@ -112,10 +112,10 @@ class Supervisor:
                 self._start(slot)
             for consumer in self._consumers:
                 _log.info(
-                    "consumer %s started: %d processes with %d threads each",
+                    "consumer %s started: %d processes with concurrency %d",
                     consumer.name,
                     self._settings.processes,
-                    self._settings.threads,
+                    self._settings.concurrency,
                     extra={"action": "consumer_started"},
                 )
             while self._is_running():

@@ -20,10 +20,7 @@ _log = logging.getLogger("consumer")
 
 
 class WorkerPool:
-    """Runs the workers of one process, with the lifecycle methods of `Worker`.
-
-    Only a consumer's first worker recovers crash records and leases suspected poison messages from PostgreSQL. Any
-    worker can run those that it reclaims from Redis.
+    """Runs one worker per consumer, with the lifecycle methods of `Worker`.
 
     Attributes:
         pulses: Worker heartbeats, for `outbox.telemetry.health`.
@@ -42,15 +39,13 @@ class WorkerPool:
         self._workers = [
             Worker(
                 slot.consumer,
-                settings.model_copy(update={"process_name": f"{name}-{number}"}),
+                settings.model_copy(update={"process_name": name}),
                 observer=observer,
-                note=state,
-                wills=() if number else slot.crashes,
-                suspects=not number,
+                note=slot.state,
+                wills=slot.crashes,
                 suspect_lock=suspect_lock,
             )
             for slot in slots
-            for number, state in enumerate(slot.states)
         ]
 
     def run(self) -> None:

@@ -38,7 +38,8 @@ class GroupRunner:
         self._progress = progress
         self._settlement = Settlement(context, processor, held, fetcher, progress)
         # Releasing events reorders them, which a topic's only worker must not do.
-        self._shares_work = context.consumer.has_queues
+        consumer = context.consumer
+        self._shares_work = consumer.has_queues or (context.settings.processes > 1 and not consumer.has_key_order)
 
     def step(self) -> Counter[Outcome]:
         """Fetch deliveries unless some are left, and process and acknowledge one group."""

@@ -11,6 +11,7 @@ from consumer.processing.processor import Processor
 from consumer.worker.checkpoints import Checkpointer
 from consumer.worker.claims import Claims
 from consumer.worker.context import WorkerContext
+from consumer.worker.leases import LeaseRenewal
 from consumer.worker.prefetch import Prefetcher
 from outbox.errors import TransportError
 from outbox.transport import Delivery
@@ -34,14 +35,17 @@ class HeldDeliveries:
         self.claims = Claims(
             self._transport, self._consumer.name, self._name, context.settings.claim_seconds, self._renewable
         )
+        self._leases = LeaseRenewal(context, processor, lambda: self.fetched)
 
     def keep(self) -> None:
         """Renew claims, leases and checkpoints in the background until no deliveries are held."""
         self.claims.keep()
+        self._leases.keep()
         self._checkpointer.keepalive.start()
 
     def stop_renewal(self) -> None:
         self.claims.close()
+        self._leases.close()
 
     def all(self) -> list[Delivery]:
         """Return this worker's fetched and leased deliveries, waiting for any prefetch."""

@@ -25,6 +25,7 @@ from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.checkpoints import Checkpointer
+from consumer.worker.concurrent.dispatcher import Dispatcher
 from consumer.worker.context import WorkerContext
 from consumer.worker.crash_recovery import CrashRecovery
 from consumer.worker.fetcher import Fetcher
@@ -98,7 +99,7 @@ class Worker:
             settings.database_url.get_secret_value(),
             f"consumer {consumer.name}",
             {"prepare_threshold": _prepare_threshold(settings)},
-            pool_size=1,
+            pool_size=1 + (settings.handler_connections if settings.concurrency > 1 else 0),
             max_overflow=2,  # for lease renewal and for recording a handler that cannot be interrupted
             pool_use_lifo=True,
         )
@@ -148,7 +149,8 @@ class Worker:
         self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
         held = self._held
         self._fetcher = Fetcher(context, self._processor, subscription, self._sizer, held, suspects=suspects)
-        self._runner = GroupRunner(context, self._processor, self._sizer, held, self._fetcher, progress)
+        runner = Dispatcher if settings.concurrency > 1 else GroupRunner
+        self._runner = runner(context, self._processor, self._sizer, held, self._fetcher, progress)
         self._maintenance = Maintenance(context, self._engine, subscription)
         self._crash_recovery = CrashRecovery(context, self._processor, subscription, held, wills)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import uuid
 
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
@@ -25,6 +26,8 @@ class RetryPoller:
         self._settings, self._state = context.settings, context.state
         self._processor, self._sizer, self._lease_suspects = processor, sizer, suspects
         self._suspect_lock = context.suspect_lock
+        # Concurrent retries from several polls share a token, because a transaction or crash record names only one.
+        self._token = uuid.uuid4() if context.settings.concurrency > 1 else None
         self.timer, self.wake_timer = Timer(), Timer()
         self._suspects_timer = Timer(time.monotonic() + _SUSPECTS_SECONDS)
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
@@ -45,7 +48,7 @@ class RetryPoller:
         if not self.timer.is_due():
             return []
         suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
-        found, seconds = self._processor.due(self._lease_seconds, self._sizer.count, suspects)
+        found, seconds = self._processor.due(self._lease_seconds, self._sizer.count, suspects, self._token)
         if suspects and not (found and found[0].starts > 1):
             self._suspect_lock.release()
         if found:

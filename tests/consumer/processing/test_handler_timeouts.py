@@ -438,7 +438,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             )
 
         for last in (number // 3, 2 * number // 3, number):  # interrupt two runs
-            worker_pool = WorkerPool(allocate_slots([consumer], 4), settings)
+            worker_pool = WorkerPool(allocate_slots([consumer]), settings.model_copy(update={"concurrency": 4}))
             thread = threading.Thread(target=worker_pool.run)
             thread.start()
             try:

@@ -75,8 +75,8 @@ def test_loop_names_include_the_consumer_only_if_there_are_several() -> None:
 def test_running_handler_of_one_consumer_explains_the_crash_for_the_others() -> None:
     wallet, mailer = slots = allocate_slots(CONSUMERS)
     for slot in slots:
-        slot.states[0].begin(slot.consumer.name)
-    wallet.states[0].running([Delivery("a", "1-0", {}, 1)])
+        slot.state.begin(slot.consumer.name)
+    wallet.state.running([Delivery("a", "1-0", {}, 1)])
     record_crash(slots)
     assert [(crash.name, crash.deliveries) for crash in wallet.crashes] == [("wallet", {("a", "1-0")})]
     assert [(crash.name, crash.deliveries, crash.explained) for crash in mailer.crashes] == [("mailer", set(), True)]

@@ -1,0 +1,98 @@
+"""Jobs whose handler takes no session: check the ledger, call the handler without a connection, record the outcome.
+
+Nothing is written before the call, so a crash before the outcome commits runs the job again (at least once).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+
+import psycopg
+
+from consumer.handlers import Consumer
+from consumer.processing import errors
+from consumer.processing.event_loop import process_loop
+from consumer.processing.outcomes import DUPLICATE, Cause, Failure, Item
+from consumer.processing.transactions import Transactions
+from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
+from outbox.telemetry.tracing import HandlerSpan, is_traced
+
+#: Called with the items of a handler call when it starts, and with none when it is over.
+CallListener = Callable[[Sequence[Item]], None]
+
+
+def skip_duplicates(items: Sequence[Item], transactions: Transactions) -> None:
+    """Give the outcome DUPLICATE to each job that the ledger shows as finished, cancelled or scheduled elsewhere.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL failed.
+    """
+    ids = {item: item.event.id for item in items if item.event}
+    try:
+        stored = transactions.barrier(list(ids.values()))  # a row that it finds is then durable
+    except psycopg.Error as error:
+        transactions.disconnect()
+        raise errors.unavailable(error) from error
+    finally:
+        transactions.close()
+    for item, event_id in ids.items():
+        outcome = stored.get(event_id)
+        if outcome and not (item.leased_retry and outcome == "waiting"):
+            item.outcome, item.ledger_outcome = DUPLICATE, outcome
+
+
+class DirectCaller:
+    """Calls such handlers, and sets `Item.was_called` with the result or the failure. Thread-safe.
+
+    Args:
+        overdue: Called from another thread with the item of a handler that cannot be interrupted.
+    """
+
+    def __init__(self, consumer: Consumer, overdue: Callable[[Sequence[Item]], None]) -> None:
+        self._consumer, self._overdue = consumer, overdue
+
+    def call(self, item: Item, listener: CallListener) -> None:
+        """Call the handler and wait for it."""
+        assert item.handler is not None
+        assert item.event is not None
+        if item.handler.asynchronous:
+            asyncio.run_coroutine_threadsafe(self.call_async(item, listener), process_loop()).result()
+            return
+        listener([item])
+        try:
+            with self._span(item):
+                item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
+        except Exception as error:
+            item.failure = _failure(item, error)
+        finally:
+            listener(())
+        item.was_called = True
+
+    async def call_async(self, item: Item, listener: CallListener) -> None:
+        """Call an async handler. Runs on the process's event loop."""
+        assert item.handler is not None
+        assert item.event is not None
+        listener([item])
+        try:
+            with self._span(item):
+                overdue = partial(self._overdue, [item])
+                item.result = await call_without_transaction_async(item.handler, item.event, overdue)
+        except Exception as error:
+            item.failure = _failure(item, error)
+        finally:
+            listener(())
+        item.was_called = True
+
+    def _span(self, item: Item) -> AbstractContextManager[None]:
+        if item.event and is_traced():
+            return HandlerSpan(self._consumer.name, [item.event], errors.for_span)
+        return nullcontext()
+
+
+def _failure(item: Item, error: Exception) -> Failure:
+    assert item.handler is not None
+    transient = isinstance(error, item.handler.retry.retry_on) or errors.is_transient(error)
+    return Failure(error, Cause.TRANSIENT if transient else Cause.EVENT)

@@ -1,0 +1,223 @@
+"""Keep the handler pool supplied with deliveries, and acknowledge those that it finishes.
+
+`HeldDeliveries.fetched` lists every delivery from its fetch until its outcome is durable, so claims are renewed and
+released as they are without concurrency. A worker fetches only what it can start soon, and leaves the rest to others.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import uuid
+from collections import Counter
+
+from consumer.processing.outcomes import Item, Outcome
+from consumer.processing.processor import Processor
+from consumer.worker.batch_size import BatchSizer
+from consumer.worker.concurrent.pool import HandlerPool
+from consumer.worker.context import WorkerContext
+from consumer.worker.fetcher import Fetcher
+from consumer.worker.held import HeldDeliveries
+from consumer.worker.progress import ProgressReporter
+from consumer.worker.settlement import Settlement
+from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
+from outbox.scheduler import Timer
+from outbox.transport import Delivery
+from outbox.transport.types import READ_BYTES, bytes_of
+
+_log = logging.getLogger("consumer.worker")
+
+#: Deliveries are fetched ahead for this much of the pool's time.
+_PREFETCH_SECONDS = 0.1
+#: A delivery that has waited this long for a free handler is released to other workers.
+_RELEASE_SECONDS = 1.0
+#: Maximum blocking time of a read while handlers run, which delays their acknowledgement.
+_BUSY_READ_SECONDS = 0.02
+#: Maximum wait for a handler, so that the worker's timers and a stop request are noticed.
+_WAIT_SECONDS = 0.1
+#: While the pool has work, results accumulate for this long and share their round trips.
+_ACCUMULATE_SECONDS = 0.01
+
+
+class Dispatcher:
+    """The counterpart of `GroupRunner` for a concurrency above 1."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        processor: Processor,
+        sizer: BatchSizer,
+        held: HeldDeliveries,
+        fetcher: Fetcher,
+        progress: ProgressReporter,
+    ) -> None:
+        self._consumer, self._settings, self._stopping = context.consumer, context.settings, context.stopping
+        self._processor, self._sizer, self._held, self._fetcher = processor, sizer, held, fetcher
+        self._progress = progress
+        self._lanes = sum(self._settings.lanes.get(topic, 1) for topic in self._consumer.topics)
+        self._settlement = Settlement(context, processor, held, fetcher, progress)
+        self._concurrency = self._settings.concurrency
+        self._connections = self._settings.handler_connections
+        self._pool = HandlerPool(processor, progress, self._concurrency, self._connections, self._settings.batch_size)
+        self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
+        self._finished: list[Item] = []  # kept here while an outage prevents their settlement
+        self._suspect: Delivery | None = None  # the suspected poison message among the held deliveries
+        self._suspect_lock = context.suspect_lock
+        self._blocked_timer = Timer()
+        self._settled_at = time.monotonic()
+
+    def step(self) -> Counter[Outcome]:
+        """Fetch and start what there is room for, wait briefly, and acknowledge what has finished."""
+        self._progress.check_concurrent_handlers()
+        counts = self._settle()
+        if self._fetcher.limits.is_paused():
+            self._pool.suspend()
+            self._release(self._pool.withdraw())
+            self._pool.wait(min(self._settings.block_seconds, _WAIT_SECONDS))
+            return counts
+        self._submit()
+        self._rebalance()
+        has_room = self._fetch()
+        self._submit()
+        is_full = bool(self._items) and not (has_room or self._finished)
+        if is_full and self._pool.wait(_WAIT_SECONDS) and self._pool.ready >= self._concurrency / 2:
+            self._stopping.wait(_ACCUMULATE_SECONDS)
+        return counts
+
+    def suspend(self) -> None:
+        """Start no handler until the next `step`."""
+        self._pool.suspend()
+
+    def stop_starting(self) -> list[Delivery]:
+        """Start no handler again, and return the deliveries that have started. Thread-safe."""
+        started = [*self._pool.suspend(permanently=True), *self._finished]
+        self._held.running = [item.delivery for item in started]
+        return self._held.running
+
+    def drain(self, seconds: float = math.inf) -> None:
+        """Wait up to `seconds` for the running handlers, and record each outcome as soon as possible."""
+        deadline = time.monotonic() + seconds
+        self.stop_starting()
+        while True:
+            is_last = self._pool.is_idle or time.monotonic() >= deadline
+            try:
+                self._settle()
+            except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
+                _log.debug("could not settle finished deliveries during shutdown: %s", error)
+            if is_last:
+                return
+            self._pool.wait(_WAIT_SECONDS)
+
+    def abort(self) -> None:
+        """From another thread: roll back all open transactions."""
+        self._pool.abort()
+        self._processor.abort()
+
+    def close(self) -> None:
+        """Let the running handlers finish within CONSUMER_DRAIN_SECONDS, and end their threads."""
+        try:
+            if self._items:
+                self.drain(self._settings.drain_seconds)
+        finally:
+            if not self._pool.is_idle:
+                self._pool.abort()
+            self._pool.close()
+
+    def _fetch(self) -> bool:
+        """Fetch one page if there is room. Return whether there is room for more."""
+        room = self._room()
+        if room <= 0:
+            self._fetcher.limits.reporter.refresh()  # a worker that stops reporting appears stalled
+            return False
+        self._sizer.count = math.ceil(room / self._lanes)
+        found = self._fetcher.fetch(_BUSY_READ_SECONDS if self._held.fetched else math.inf)
+        self._held.fetched = [*self._held.fetched, *found]
+        if found and self._suspect_lock.is_held:
+            self._suspect = found[0]
+        return len(found) < room
+
+    def _room(self) -> int:
+        """Return how many more deliveries to fetch."""
+        fetched, slots = self._held.fetched, self._concurrency
+        if self._consumer.is_transactional:
+            slots = self._connections
+        ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
+        room = slots + min(int(ahead), self._settings.batch_size) - self._pool.load
+        if self._suspect:  # fetching the next suspect would count a delivery before it runs
+            return 0
+        # Items that wait for their key are not part of the load, but they take memory.
+        if len(fetched) > slots and bytes_of(fetched) >= READ_BYTES:
+            return 0
+        return min(room, self._settings.batch_size, slots + 2 * self._settings.batch_size - len(fetched))
+
+    def _submit(self) -> None:
+        """Make the pool's backlog match the held deliveries, which other parts of the worker also change."""
+        held = {id(delivery): delivery for delivery in self._held.fetched}
+        if id(self._suspect) not in held:
+            self._suspect = None
+            self._suspect_lock.release()
+        if self._items.keys() - held.keys():
+            for item in self._pool.withdraw(lambda item: id(item.delivery) not in held):
+                del self._items[id(item.delivery)]
+        items = [self._processor.decode(delivery) for number, delivery in held.items() if number not in self._items]
+        if any(item.needs_direct_call for item in items):
+            items = self._without_running_jobs(items)
+            self._processor.skip_duplicates([item for item in items if item.needs_direct_call])
+        self._items.update((id(item.delivery), item) for item in items)
+        self._finished += [item for item in items if item.outcome]
+        if not self._stopping.is_set():
+            self._held.running = self._held.fetched
+            if self._held.fetched:
+                self._held.keep()
+            self._pool.submit((item for item in items if not item.outcome), self._suspect)
+
+    def _without_running_jobs(self, items: list[Item]) -> list[Item]:
+        """Defer a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""
+        running: set[uuid.UUID] = {item.event.id for item in self._items.values() if item.event}
+        admitted = []
+        for item in items:
+            if item.event and item.needs_direct_call:
+                if item.event.id in running:
+                    continue
+                running.add(item.event.id)
+            admitted.append(item)
+        return admitted
+
+    def _rebalance(self) -> None:
+        """Retry blocked items, and release those that slow handlers have kept waiting."""
+        if self._blocked_timer.is_due():
+            self._blocked_timer.reset(self._settings.check_seconds)
+            self._pool.retry_blocked()
+        is_surplus = self._pool.ready >= self._lanes  # a read may return one delivery per lane, whatever the room
+        if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= _RELEASE_SECONDS:
+            self._pool.item_seconds = math.inf  # fetch nothing ahead until it is measured again
+            self._release(self._pool.withdraw(lambda item: item.delivery is not self._suspect))
+
+    def _release(self, items: list[Item]) -> None:
+        if items:
+            self._forget(items)
+            self._held.release([item.delivery for item in items])
+
+    def _settle(self) -> Counter[Outcome]:
+        """Record and acknowledge the finished items, then raise any error of the pool."""
+        self._finished = [*self._finished, *self._pool.take_finished()]
+        counts = Counter[Outcome]()
+        if items := self._finished:
+            if called := [item for item in items if item.was_called]:
+                self._processor.run_items(called)
+            self._finished = []
+            self._forget(items)
+            started, self._settled_at = self._settled_at, time.monotonic()
+            seconds = min(self._settled_at - started, self._pool.item_seconds * len(items))  # excludes idle time
+            counts = self._settlement.settle(items, seconds)
+        if error := self._pool.take_error():
+            raise error
+        return counts
+
+    def _forget(self, items: list[Item]) -> None:
+        gone = {id(item.delivery) for item in items}
+        for number in gone:
+            del self._items[number]
+        self._held.running = [delivery for delivery in self._held.running if id(delivery) not in gone]
+        self._held.fetched = [delivery for delivery in self._held.fetched if id(delivery) not in gone]

@@ -1,0 +1,262 @@
+"""Start the backlog's items within the limits on concurrency and connections, and collect their results.
+
+Whichever thread finishes an item starts the next one, so handlers do not wait while the reader waits for a server.
+Transactional items run in *chunks*: consecutive items that share a connection and a disk flush. A chunk is short, and
+its unstarted items return to the backlog if its handlers turn out to be slow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from consumer.processing.event_loop import process_loop
+from consumer.processing.outcomes import HELD, Item
+from consumer.processing.processor import Processor
+from consumer.worker.batch_size import GROUP_BYTES
+from consumer.worker.concurrent.backlog import Backlog, Entry
+from consumer.worker.concurrent.threads import HandlerThreads
+from consumer.worker.progress import ProgressReporter
+from outbox.transport import Delivery
+from outbox.transport.types import bytes_of
+
+#: Target duration of a chunk, and the duration after which it starts no further item.
+_CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
+#: Weight of the latest chunk or call in the moving average of handler time.
+_LATEST_WEIGHT = 0.25
+
+
+class HandlerPool:
+    """Runs up to `concurrency` handlers, of which up to `connections` are transactional. Thread-safe.
+
+    A new pool is suspended. It also suspends itself when a chunk raises, which `take_error` then reports.
+
+    Attributes:
+        item_seconds: Moving average of the time per item, excluding batch handlers. Infinite until it is measured.
+    """
+
+    def __init__(
+        self, processor: Processor, progress: ProgressReporter, concurrency: int, connections: int, batch_size: int
+    ) -> None:
+        self._processor, self._progress = processor, progress
+        self._concurrency, self._connections, self._batch_size = concurrency, connections, batch_size
+        self._changed = threading.Condition(threading.Lock())  # guards everything below
+        self._backlog = Backlog()
+        self._threads = HandlerThreads()
+        self._processors: list[Processor] = []  # one per connection
+        self._idle_processors: list[Processor] = []
+        self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
+        self._started: dict[int, Entry] = {}
+        self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
+        self._finished: list[Item] = []
+        self._blocked: list[Entry] = []  # HELD entries that must precede the rest of their key
+        self._error: BaseException | None = None
+        self._is_suspended, self._is_closed, self._is_isolating = True, False, False
+        self.item_seconds = math.inf
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
+    @property
+    def ready(self) -> int:
+        """The number of items that wait only for a free handler or connection."""
+        return self._backlog.ready
+
+    @property
+    def load(self) -> int:
+        """The number of items that are running or ready. It excludes those that wait for an earlier one."""
+        return len(self._started) + self._backlog.ready
+
+    @property
+    def waiting_seconds(self) -> float:
+        """The age of the oldest ready item."""
+        with self._changed:
+            heads = [heap[0].added_at for heap in (self._backlog.transactional, self._backlog.direct) if heap]
+        return time.monotonic() - min(heads) if heads else 0.0
+
+    def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
+        """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone."""
+        with self._changed:
+            for item in items:
+                self._backlog.add(item, item.delivery is suspect)
+            self._is_suspended = self._is_closed or self._error is not None
+            self._start_ready()
+
+    def suspend(self, *, permanently: bool = False) -> list[Item]:
+        """Start nothing until the next `submit`. Return the items that are running, or finished and not taken."""
+        with self._changed:
+            self._is_suspended, self._is_closed = True, self._is_closed or permanently
+            return [*(entry.item for entry in self._started.values()), *self._finished]
+
+    def withdraw(self, is_wanted: Callable[[Item], bool] = lambda _: True) -> list[Item]:
+        """Remove and return the waiting items that `is_wanted` selects."""
+        with self._changed:
+            self._unblock()
+            withdrawn = []
+            for entry in self._backlog.clear():
+                if is_wanted(entry.item):
+                    withdrawn.append(entry.item)
+                else:
+                    self._backlog.add(entry.item, entry.is_isolated)
+            return withdrawn
+
+    def retry_blocked(self) -> None:
+        """Run the ordered items again whose rows were locked."""
+        with self._changed:
+            self._unblock()
+            self._start_ready()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to `seconds` for a finished item or an error, and return whether there is one."""
+        with self._changed:
+            if not (self._finished or self._error):
+                self._changed.wait(seconds)
+            return bool(self._finished or self._error)
+
+    def take_finished(self) -> list[Item]:
+        """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded."""
+        with self._changed:
+            finished, self._finished = self._finished, []
+        return finished
+
+    def take_error(self) -> BaseException | None:
+        """Return the first error since the last call. The items of its chunk are back in the backlog."""
+        with self._changed:
+            error, self._error = self._error, None
+        return error
+
+    def abort(self) -> None:
+        """Roll back all open transactions, and begin no other."""
+        self.suspend(permanently=True)
+        for processor in self._processors:
+            processor.abort()
+
+    def close(self) -> None:
+        with self._changed:
+            self._is_suspended = self._is_closed = True
+            self._threads.close()
+
+    # --- with the lock held ---
+
+    def _unblock(self) -> None:
+        while self._blocked:
+            entry = self._blocked.pop()
+            entry.item.outcome = None
+            self._backlog.put_back(entry)
+
+    def _start_ready(self) -> None:
+        backlog, asynchronous = self._backlog, []
+        while not (self._is_suspended or self._is_isolating) and self._running < self._concurrency:
+            has_connection = self._idle_processors or len(self._processors) < self._connections
+            heaps = [heap for heap in (backlog.direct, backlog.transactional if has_connection else None) if heap]
+            heap = min(heaps, key=lambda each: each[0], default=None)
+            if heap is None or (heap[0].is_isolated and self._running):
+                break
+            handler = heap[0].item.handler
+            needs_thread = heap is backlog.transactional or not (handler and handler.asynchronous)
+            if needs_thread and not self._threads.reserve(self._busy_threads + 1):
+                break
+            entries = self._take_chunk(heap) if heap is backlog.transactional else [heapq.heappop(heap)]
+            self._started.update((entry.number, entry) for entry in entries)
+            self._running, self._busy_threads = self._running + 1, self._busy_threads + needs_thread
+            self._is_isolating = entries[0].is_isolated
+            if heap is backlog.transactional:
+                self._threads.submit(partial(self._run_chunk, entries, self._take_processor()))
+            elif needs_thread:
+                self._threads.submit(partial(self._call, entries[0]))
+            else:
+                asynchronous.append(entries[0])
+        if asynchronous:
+            process_loop().call_soon_threadsafe(self._create_tasks, asynchronous)
+
+    def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
+        """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size."""
+        share = min(math.ceil(len(heap) / self._connections), self._batch_size)
+        chunk = [heapq.heappop(heap)]
+        singles, size = int(chunk[0].item.is_single), bytes_of([chunk[0].item.delivery])
+        while len(chunk) < share and not (chunk[0].is_isolated or heap[0].is_isolated):
+            singles, size = singles + heap[0].item.is_single, size + bytes_of([heap[0].item.delivery])
+            if size > GROUP_BYTES or (singles and singles * self.item_seconds > _CHUNK_SECONDS):
+                break
+            chunk.append(heapq.heappop(heap))
+        return chunk
+
+    def _take_processor(self) -> Processor:
+        if self._idle_processors:
+            return self._idle_processors.pop()
+        self._processors.append(self._processor.for_another_thread(self._progress.concurrent_handler()))
+        return self._processors[-1]
+
+    def _finish(self, entries: list[Entry], seconds: float, error: BaseException | None) -> None:
+        """Move a chunk's or call's entries out of the running state, and start the next ones."""
+        done = 0
+        for entry in entries:
+            item = entry.item
+            del self._started[entry.number]
+            if error or not (item.outcome or item.was_called):  # after an error, outcomes may not be durable
+                self._backlog.put_back(entry)
+            elif item.outcome is HELD and item.ordering_key is not None:
+                self._blocked.append(entry)
+            else:
+                self._backlog.finish(entry)
+                self._finished.append(item)
+                done += 1
+        if done:
+            known = self.item_seconds if self.item_seconds < math.inf else seconds / done
+            self.item_seconds = (1 - _LATEST_WEIGHT) * known + _LATEST_WEIGHT * seconds / done
+        self._running, self._is_isolating = self._running - 1, False
+        if error:
+            self._error, self._is_suspended = self._error or error, True
+        self._start_ready()
+        self._changed.notify()
+
+    # --- in a handler's thread or on the event loop ---
+
+    def _run_chunk(self, entries: list[Entry], processor: Processor) -> None:
+        deadline, error = math.inf, None
+        started = time.monotonic()
+
+        def after_unit() -> None:  # the first unit always runs, however long the connection takes
+            nonlocal deadline
+            deadline = started + _MAX_CHUNK_SECONDS
+
+        try:
+            items = [entry.item for entry in entries]
+            processor.run_items(items, lambda: self._is_suspended or time.monotonic() > deadline, after_unit)
+        except BaseException as caught:
+            error = caught
+        with self._changed:
+            self._idle_processors.append(processor)
+            self._busy_threads -= 1
+            self._finish(entries, processor.handler_seconds, error)
+
+    def _call(self, entry: Entry) -> None:
+        started, error = time.monotonic(), None
+        try:
+            self._processor.direct.call(entry.item, self._progress.concurrent_handler())
+        except BaseException as caught:
+            error = caught
+        with self._changed:
+            self._busy_threads -= 1
+            self._finish([entry], time.monotonic() - started, error)
+
+    def _create_tasks(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            task = asyncio.create_task(self._call_async(entry))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _call_async(self, entry: Entry) -> None:
+        started, error = time.monotonic(), None
+        try:
+            await self._processor.direct.call_async(entry.item, self._progress.concurrent_handler())
+        except BaseException as caught:
+            error = caught
+        with self._changed:
+            self._finish([entry], time.monotonic() - started, error)

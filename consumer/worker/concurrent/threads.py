@@ -1,0 +1,51 @@
+"""Threads that run handlers.
+
+`concurrent.futures.ThreadPoolExecutor` is unsuitable: the interpreter joins its threads at exit, so a handler that
+never returns would keep the process alive, and it cannot release per-thread resources.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable
+
+from consumer.processing.invocation import close_thread
+
+
+class HandlerThreads:
+    """Daemon threads, started on demand. The caller serializes `reserve`, `submit` and `close`."""
+
+    def __init__(self) -> None:
+        self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._count = 0
+
+    def reserve(self, count: int) -> bool:
+        """Ensure that `count` threads exist. Return False if the operating system refuses another."""
+        while self._count < count:
+            try:
+                threading.Thread(target=self._work, name=f"worker-{self._count}", daemon=True).start()
+            except RuntimeError:
+                if not self._count:
+                    raise
+                return False
+            self._count += 1
+        return True
+
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run a task, which must not raise, in the next idle thread."""
+        self._tasks.put(task)
+
+    def close(self) -> None:
+        """Make each thread exit after its current task."""
+        for _ in range(self._count):
+            self._tasks.put(None)
+        self._count = 0
+
+    def _work(self) -> None:
+        try:
+            while task := self._tasks.get():
+                task()
+                del task  # its events must not stay in memory while the thread is idle
+        finally:
+            close_thread()
