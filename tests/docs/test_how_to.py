@@ -84,7 +84,7 @@ def _completed(environment: dict[str, str]) -> dict[str, int]:
 
 
 @pytest.mark.long
-def test_fastapi_example_runs(database_url: str) -> None:
+def test_idempotency_example_runs(database_url: str) -> None:
     if shutil.which("curl") is None:
         missing("curl is not installed")
     script = shown("docs/how-to/idempotency.md", "run")

@@ -1,4 +1,4 @@
-"""The FastAPI example, served by uvicorn, applies repeated and concurrent requests once."""
+"""The idempotency example, served by uvicorn, applies repeated and concurrent requests once."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Service:
     def scheduler(self, month: str) -> subprocess.Popen[bytes]:
         """Start the monthly fee job."""
         url = self.database_url.replace("postgresql://", "postgresql+psycopg://")
-        command = [sys.executable, "-m", "examples.fastapi.app", month]
+        command = [sys.executable, "-m", "examples.idempotency.app", month]
         return forkserver.Child(command, cwd=ROOT, env=os.environ | {"DATABASE_URL": url}, stdout=subprocess.PIPE)
 
 
@@ -77,12 +77,12 @@ def server(new_database_url: Callable[[], str]) -> Iterator[tuple[str, str]]:
     environment = os.environ | {"DATABASE_URL": database_url.replace("postgresql://", "postgresql+psycopg://")}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DATABASE_URL", environment["DATABASE_URL"])
-        from examples.fastapi import app  # reads DATABASE_URL on import
+        from examples.idempotency import app  # reads DATABASE_URL on import
 
         engine = create_engine(environment["DATABASE_URL"], poolclass=NullPool)
         patch.setattr(app, "engine", engine)
         app.create_tables()
-    command = [sys.executable, "-m", "uvicorn", "examples.fastapi.app:app", "--port", "0", "--no-access-log"]
+    command = [sys.executable, "-m", "uvicorn", "examples.idempotency.app:app", "--port", "0", "--no-access-log"]
     with (
         tempfile.TemporaryFile() as log,
         forkserver.Child(command, cwd=ROOT, env=environment, stdout=log, stderr=log) as process,

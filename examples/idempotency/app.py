@@ -1,7 +1,7 @@
 """A wallet service with idempotent requests, webhooks and scheduled jobs.
 
-    uvicorn examples.fastapi.app:app             run the service
-    python -m examples.fastapi.app 2026-07       charge a month's fee; safe to run concurrently
+    uvicorn examples.idempotency.app:app             run the service
+    python -m examples.idempotency.app 2026-07       charge a month's fee; safe to run concurrently
 
 Each endpoint opens its own transaction, because a ``yield`` dependency may commit after the response has been sent.
 """
