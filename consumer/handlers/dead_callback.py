@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 from consumer.handlers.session_config import SessionConfig
@@ -49,8 +49,11 @@ class DeadCallback:
             raise SettingsError(f"must take three positional arguments, (event, failure, session): {error}") from None
         self._function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
         self.asynchronous = is_asynchronous(function, raw)
-        self.session = session.with_class(session_annotation(partial(function, None)))
+        self.set_session_config(session)
+
+    def set_session_config(self, config: SessionConfig) -> None:
+        self.session = config.with_class(session_annotation(partial(self._function, None)))
 
     def bind(self, failure: FailureDetails) -> Callable[[Envelope, Any], object]:
         """Return the callback with the arguments of a handler."""
-        return lambda event, session: self._function(event, failure, session)
+        return wraps(self._function)(lambda event, session: self._function(event, failure, session))

@@ -259,8 +259,17 @@ class Consumer:
         """
         self._check_context_function("around", self.wrapper, function, ("event", "session"), allow_async=False)
         self.wrapper = function
-        self._handlers = {type: replace(handler, around=function) for type, handler in self._handlers.items()}
+        self.set_session_config(self.session_config)
         return function
+
+    def set_session_config(self, config: SessionConfig) -> None:
+        """Apply `config` and the wrapper to all handlers. Internal; call it before any worker starts."""
+        self.session_config = config
+        for type, handler in self._handlers.items():
+            session = config.with_class(session_annotation(handler.function))
+            self._handlers[type] = replace(handler, session=session, around=config.wrap(self.wrapper))
+        if self.dead_callback:
+            self.dead_callback.set_session_config(config)
 
     def lifespan(self, function: L) -> L:
         """Register start-up and shutdown code for each worker process: a function without arguments that yields once.
@@ -329,7 +338,7 @@ class Consumer:
             session = self.session_config.with_class(session_annotation(function))
             self._handlers[type] = Registered(
                 function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session,
-                transactional=transactional, around=self.wrapper,
+                transactional=transactional, around=session.wrap(self.wrapper),
             )  # fmt: skip
             return function
 

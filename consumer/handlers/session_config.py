@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Annotated, Any, get_args, get_origin
 
 from sqlalchemy import Engine
@@ -22,6 +23,8 @@ class SessionConfig:
         options: Keyword arguments of the Session.
         engine: The factory's engine. Only its settings are used.
         scoped: A scoped_session that refers to the handler's Session during the call.
+        outer_wrapper: A framework's context for the call. It takes the application's ``around`` wrapper (or None),
+            followed by that wrapper's arguments.
     """
 
     classes: tuple[type, ...] = ()
@@ -29,6 +32,11 @@ class SessionConfig:
     options: Mapping[str, Any] = field(default_factory=dict, hash=False)
     engine: Engine | None = None
     scoped: scoped_session[Any] | None = None
+    outer_wrapper: Callable[[Any, Any, Any], Iterator[None]] | None = None
+
+    def wrap(self, around: Callable[[Any, Any], Any] | None) -> Callable[[Any, Any], Any] | None:
+        """Return the complete wrapper of a handler call, given the application's."""
+        return partial(self.outer_wrapper, around) if self.outer_wrapper else around
 
     @classmethod
     def from_factory(cls, factory: Any) -> SessionConfig:
@@ -40,6 +48,11 @@ class SessionConfig:
         if factory is None:
             return cls()
         if isinstance(factory, scoped_session):
+            if _is_flask_sqlalchemy(factory):
+                raise SettingsError(
+                    "session_factory is Flask-SQLAlchemy's db.session, which needs an app context; omit it and call "
+                    "consumer.flask.init_app(consumer, app)"
+                )
             return replace(cls.from_factory(factory.session_factory), scoped=factory)
         if isinstance(factory, type) and (config := cls().with_class(factory)).classes:
             return config
@@ -72,6 +85,11 @@ class SessionConfig:
         if _asyncio_class("AsyncSession") in ancestors:
             return replace(self, async_classes=(*self.async_classes, kind)).with_class(kind.sync_session_class)
         return self
+
+
+def _is_flask_sqlalchemy(scoped: scoped_session[Any]) -> bool:
+    extension = getattr(sys.modules.get("flask_sqlalchemy"), "SQLAlchemy", ())
+    return isinstance(getattr(scoped.session_factory, "kw", {}).get("db"), extension)
 
 
 def _asyncio_class(name: str) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -49,7 +50,7 @@ class HandlerSession(Session):
 
     def close(self) -> None:
         """Release the objects. Closing with uncommitted work discards that work, so it is a rollback."""
-        if self._may_have_written or _has_changes(self):
+        if self.has_uncommitted_work:
             self.rollback()
         elif self._commit_called and has_after_commit_hooks(self):
             self.expire_all()  # the hooks have yet to run, and could not load detached objects
@@ -61,6 +62,19 @@ class HandlerSession(Session):
 
     def invalidate(self) -> None:
         self.rollback()
+
+    @property
+    def has_uncommitted_work(self) -> bool:
+        """Whether the handler has written or changed objects since its last commit()."""
+        return self._may_have_written or _has_changes(self)
+
+    def hook_context(self) -> AbstractContextManager[object]:
+        """Return the context of the hooks that follow the transaction. `consumer.flask` overrides it."""
+        return nullcontext()
+
+    def other_engine(self, mapper: Any, clause: Any, bind: Any) -> sqlalchemy.Engine | None:
+        """Return the engine of a statement that belongs to another database. `consumer.flask` overrides it."""
+        return None
 
 
 class _BeginBlock:
@@ -129,7 +143,7 @@ def before_commit(session: HandlerSession) -> None:
     Raises:
         HandlerMisuse: The handler discarded its work or left the transaction aborted.
     """
-    pending = not session._commit_called or session._may_have_written or _has_changes(session)
+    pending = not session._commit_called or session.has_uncommitted_work
     if pending and session.is_active and not session._work_discarded:
         _prepare_commit(session)
     if session._work_discarded or not session.is_active:
@@ -147,13 +161,16 @@ def has_after_commit_hooks(session: Session) -> bool:
 
 def close_session(session: HandlerSession, *, committed: bool | None) -> None:
     """Run the hooks that follow a COMMIT or ROLLBACK (neither if `committed` is None), and close the Session."""
+    hooks = session.dispatch
     try:
-        if committed:
-            session.dispatch.after_commit(session)
+        if committed and hooks.after_commit:
+            with session.hook_context():
+                hooks.after_commit(session)
         elif committed is False and (transaction := session.get_transaction()):
-            if session.is_active:  # a failed flush has already run this hook
-                session.dispatch.after_rollback(session)
-            session.dispatch.after_soft_rollback(session, transaction)
+            with session.hook_context() if hooks.after_rollback or hooks.after_soft_rollback else nullcontext():
+                if session.is_active:  # a failed flush has already run this hook
+                    hooks.after_rollback(session)
+                hooks.after_soft_rollback(session, transaction)
     finally:
         Session.close(session)
 
@@ -166,8 +183,10 @@ def most_derived(*classes: type) -> tuple[type, ...]:
 
 @cache
 def _session_class(classes: tuple[type, ...]) -> type[HandlerSession]:
-    def get_bind(self: HandlerSession, *_: object, clause: object = None, **__: object) -> object:
-        if not _is_select(clause):
+    def get_bind(self: HandlerSession, mapper: Any = None, clause: Any = None, bind: Any = None, **_: object) -> object:
+        if engine := self.other_engine(mapper, clause, bind):
+            return engine
+        if not is_select(clause):
             self._may_have_written = True
         return self.bind  # a routing Session must not leave the transaction
 
@@ -175,7 +194,7 @@ def _session_class(classes: tuple[type, ...]) -> type[HandlerSession]:
     return type("HandlerSession", most_derived(*classes, HandlerSession), {"get_bind": get_bind})
 
 
-def _is_select(clause: object) -> bool:
+def is_select(clause: object) -> bool:
     if isinstance(clause, sqlalchemy.TextClause):
         return clause.text.lstrip()[:6].lower() == "select"
     return getattr(clause, "is_select", False)
