@@ -19,6 +19,7 @@ from outbox.postgres import connections
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import JobState, ListTransport
+from tests.support.concurrency import harness  # noqa: F401
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -29,6 +30,19 @@ PAGE = (ROOT / "docs/how-to/jobs.md").read_text()
 def run(name: str, **names: Any) -> dict[str, Any]:
     exec(compile(shown("docs/how-to/jobs.md", name), "jobs.md", "exec"), names)  # noqa: S102  # our own page
     return names
+
+
+def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
+    sent, mailer = [], Consumer("mailer", queues=["mail"])
+
+    async def post(path, json, headers):
+        sent.append(headers["Idempotency-Key"])
+
+    run("direct", mailer=mailer, client=SimpleNamespace(post=post))
+    submitted = harness.jobs(1, "send_reminder")
+    harness.start(mailer, concurrency=2)
+    harness.completed(submitted)
+    assert sent == [str(submitted[0].id)]
 
 
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
