@@ -35,6 +35,9 @@ class FailureDetails:
 class DeadCallback:
     """A function registered with `Consumer.on_dead`, and its options.
 
+    Attributes:
+        around: The consumer's wrapper, which also prepares the callback's session.
+
     Raises:
         SettingsError: The function does not take three arguments, is a generator, or is async with `raw`.
     """
@@ -48,6 +51,7 @@ class DeadCallback:
         except TypeError as error:
             raise SettingsError(f"must take three positional arguments, (event, failure, session): {error}") from None
         self._function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
+        self.around: Callable[[Any, Any], Any] | None = None
         self.asynchronous = is_asynchronous(function, raw)
         self.set_session_config(session)
 

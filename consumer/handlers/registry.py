@@ -242,7 +242,7 @@ class Consumer:
                 callback = DeadCallback(function, self.session_config, raw=raw, timeout_seconds=timeout_seconds)
             except SettingsError as error:
                 raise SettingsError(f"consumer {self.name}: the on_dead callback {error}") from None
-            self.dead_callback = callback
+            self.dead_callback, callback.around = callback, self.wrapper
             return function
 
         return register if function is None else register(function)
@@ -259,6 +259,8 @@ class Consumer:
         """
         self._check_context_function("around", self.wrapper, function, ("event", "session"), allow_async=False)
         self.wrapper = function
+        if self.dead_callback:
+            self.dead_callback.around = function
         self.set_session_config(self.session_config)
         return function
 

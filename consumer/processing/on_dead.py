@@ -47,7 +47,7 @@ def bound_callback(item: Item) -> Registered | None:
         timeout_seconds=callback.timeout_seconds,
         asynchronous=callback.asynchronous,
         session=callback.session,
-        around=callback.session.wrap(None),
+        around=callback.session.wrap(callback.around),
     )
 
 

@@ -168,6 +168,23 @@ def test_async_callback_of_a_job(bank: Bank) -> None:
     assert (item.outcome, item.settled.status, bank.notes) == (DEAD, "failed", ["ZeroDivisionError"])
 
 
+@pytest.mark.parametrize("wrapper_first", [True, False])
+def test_wrapper_surrounds_the_callback(wrapper_first: bool) -> None:
+    app, steps = Consumer("bank", topics=["bank"]), []
+    app.on("state", order=Order.LATEST)(lambda event, session: None)
+
+    def wrapper(event: Any, session: Any) -> Any:
+        steps.append("before")
+        yield
+        steps.append("after")
+
+    registrations = [(app.around, wrapper), (app.on_dead, lambda event, failure, session: steps.append("callback"))]
+    for register, function in registrations[:: 1 if wrapper_first else -1]:
+        register(function)
+    Rehearsal(app).deliver(Event(topic="bank", type="state", payload=1), strict=False)
+    assert steps == ["before", "callback", "after"]
+
+
 def test_oversized_event_has_no_payload(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (dead_letters, outcomes):
         monkeypatch.setattr(module, "MAX_EVENT_BYTES", 1000)

@@ -315,6 +315,18 @@ def test_finished_jobs_wait_for_an_operator(
     site.run_until(lambda: lost[0] in site.applied())
 
 
+@pytest.mark.long
+def test_finished_jobs_reach_the_on_dead_callback(site: BackfillHarness) -> None:
+    clerk, seen = handlers(queues=[TOPIC]), []
+    clerk.on_dead(lambda job, failure, session: seen.append((str(job.id), failure.reason)))
+    site.start_relay()
+    site.lose(lost := site.deliver(3, clerk, topic=QUEUE))
+    site.open_gap(None, "restored", QUEUE)
+    site.start_worker(clerk)
+    site.run_until(lambda: site.db.execute("SELECT FROM public.dead_letters").rowcount == 3)
+    assert (sorted(seen), site.applied()) == ([(job_id, "restored") for job_id in sorted(lost)], [])
+
+
 @pytest.mark.parametrize("redis_lost", [False, True])
 def test_start_earliest_backfills_a_new_consumer_in_order(
     site: BackfillHarness, redis_lost: bool, caplog: pytest.LogCaptureFixture
