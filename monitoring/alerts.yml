@@ -54,7 +54,8 @@ groups:
 
       - alert: OutboxGroupStill
         # Without progress, the age of the oldest event increases by one second per second.
-        expr: min_over_time(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0 and deriv(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0.95
+        # This alert and the next exclude consumers that an operator has paused.
+        expr: (min_over_time(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0 and deriv(max by (topic, group) (outbox_group_unacknowledged_seconds)[10m:1m]) > 0.95) unless on (group) label_replace(outbox_consumer_operator_pause_seconds > 0, "group", "$1", "consumer", "(.+)")
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -62,7 +63,7 @@ groups:
           description: "Its oldest unacknowledged event has not changed for 15 minutes. Check that it is running."
 
       - alert: OutboxGroupBehind
-        expr: max by (topic, group) (outbox_group_unacknowledged_seconds) > 300
+        expr: max by (topic, group) (outbox_group_unacknowledged_seconds) > 300 unless on (group) label_replace(outbox_consumer_operator_pause_seconds > 0, "group", "$1", "consumer", "(.+)")
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -76,6 +77,13 @@ groups:
         annotations:
           summary: "Consumer {{ $labels.consumer }} is paused"
           description: "{{ if eq $labels.reason `dead_letters` }}Processing is paused because too many events were dead-lettered recently.{{ else if eq $labels.reason `copy` }}The database is refused as a copy, because another database consumes the same streams.{{ else }}Reading is paused because too many events are awaiting a retry.{{ end }}"
+
+      - alert: OutboxOperatorPause
+        expr: max by (consumer) (outbox_consumer_operator_pause_seconds) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} is paused by an operator"
+          description: "It was paused {{ $value | humanizeDuration }} ago. To end the pause, run: consumer resume {{ $labels.consumer }}"
 
       - alert: OutboxConsumerGap
         expr: max by (consumer, condition) (outbox_consumer_gaps{condition!="backfilling"}) > 0

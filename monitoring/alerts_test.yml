@@ -32,6 +32,7 @@ tests:
       - {eval_time: 1h, alertname: OutboxGroupStill}
       - {eval_time: 1h, alertname: OutboxGroupBehind}
       - {eval_time: 1h, alertname: OutboxConsumerPaused}
+      - {eval_time: 1h, alertname: OutboxOperatorPause}
       - {eval_time: 1h, alertname: OutboxDeadLetters}
       - {eval_time: 1h, alertname: OutboxJobsOrphaned}
       - {eval_time: 1h, alertname: OutboxRedisMemory}
@@ -88,6 +89,24 @@ tests:
             exp_annotations:
               summary: Consumer wallet is lagging on topic payments
               description: Its oldest unacknowledged event was published 19m 10s ago.
+
+  - name: a pause by an operator is not a stall
+    interval: 1m
+    input_series:
+      - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '0+60x30'}
+      - {series: 'outbox_consumer_operator_pause_seconds{consumer="wallet", instance="a"}', values: '0+60x30'}
+      - {series: 'outbox_consumer_operator_pause_seconds{consumer="wallet", instance="b"}', values: '0+60x30'}
+      - {series: 'outbox_consumer_operator_pause_seconds{consumer="audit", instance="a"}', values: '0x30'}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: OutboxGroupStill}
+      - {eval_time: 25m, alertname: OutboxGroupBehind}
+      - eval_time: 25m
+        alertname: OutboxOperatorPause
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: wallet}
+            exp_annotations:
+              summary: Consumer wallet is paused by an operator
+              description: "It was paused 25m 0s ago. To end the pause, run: consumer resume wallet"
 
   - name: servers, loops, pauses and losses
     interval: 1m

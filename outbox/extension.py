@@ -87,6 +87,9 @@ class ConsumerExtension(Protocol):
     def gap_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
         """Return the ranges of events that each consumer may lack. Scans a table that is usually empty."""
 
+    def pause_times(self, connection: Connection[Any], schema: str) -> dict[str, str] | None:
+        """Return the consumers that an operator has paused, each with the time in ISO 8601 format."""
+
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
@@ -110,7 +113,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    ledger_rows = dead_letters = waiting_events = _unreadable
+    ledger_rows = dead_letters = waiting_events = pause_times = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

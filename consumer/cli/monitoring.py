@@ -27,7 +27,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty, print_failures
 from consumer.ledger import Ledger, Operations
-from consumer.ledger.inspection import failure_summaries, gap_summaries, summarize_failures
+from consumer.ledger.inspection import failure_summaries, gap_summaries, pause_times, summarize_failures
 from consumer.operations.doctor import examine
 from consumer.operations.filters import parse_selection
 from consumer.settings import ConsumerSettings
@@ -51,8 +51,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
 
     Problems come first, with their error classes. Without a name, list the consumers.
 
-    Also reports whether the dead letter limit has paused the consumer. For that, set CONSUMER_DEAD_LETTER_LIMIT and
-    CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
+    Also reports whether an operator or the dead letter limit has paused the consumer. For the latter, set
+    CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
 
     For lag and unread or unacknowledged events, use `outbox status`.
 
@@ -66,6 +66,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         explain_empty(connection, operations, len(found))
         failures = summarize_failures(connection, operations.schema, name)
         gaps = gap_summaries(connection, operations.schema) or {}
+        paused_at = (pause_times(connection, operations.schema) or {}).get(name)
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
@@ -73,6 +74,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
+        if paused_at:
+            totals["paused_at"] = paused_at
         if paused:
             totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
         for label, reason, *values in found:
@@ -86,7 +89,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
             f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
             "when they are requeued, discarded or older than that"
         )
-    _print_problems([ConsumerStatus(name, [], failures, gaps=gaps.get(name, []))])
+    _print_problems([ConsumerStatus(name, [], failures, gaps=gaps.get(name, []), paused_at=paused_at)])
     for label, reason, count, oldest, due in found:
         verb = "first failed" if label == "waiting" else "was dead-lettered"
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
@@ -96,7 +99,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
 
 
 def _list_consumers(as_json: bool, schema: str | None) -> None:
-    found: dict[str, dict[str, int]] = {}
+    found: dict[str, dict[str, Any]] = {}
     with open_operations(None, schema) as (connection, operations):
         for name in operations.registered_consumers(connection):
             found[name] = {"waiting": 0, "dead": 0}
@@ -104,11 +107,15 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
                 found[name][label] += count
         gaps = gap_summaries(connection, operations.schema) or {}
         failures = failure_summaries(connection, operations.schema) or {}
+        pauses = pause_times(connection, operations.schema) or {}
+    for name, paused_at in pauses.items():
+        found.setdefault(name, {"waiting": 0, "dead": 0})["paused_at"] = paused_at
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
     _print_problems(
-        ConsumerStatus(name, [], failures.get(name, []), gaps=gaps.get(name, [])) for name in sorted({*failures, *gaps})
+        ConsumerStatus(name, [], failures.get(name, []), gaps=gaps.get(name, []), paused_at=pauses.get(name))
+        for name in sorted({*failures, *gaps, *pauses})
     )
     for name, totals in found.items():
         typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead")

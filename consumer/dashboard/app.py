@@ -6,7 +6,7 @@ from typing import Any
 
 from flask import Flask
 
-from consumer.dashboard import dead_letters, jobs
+from consumer.dashboard import dead_letters, jobs, pauses
 from consumer.dashboard.cache import History
 from consumer.dashboard.database import with_connect_timeout
 from consumer.dashboard.errors import register_error_pages
@@ -42,6 +42,7 @@ def create_app(
     register_error_pages(app)
     register_status_pages(app, sources, cache)
     app.register_blueprint(dead_letters.create_blueprint(settings, consumer_schema))
+    app.register_blueprint(pauses.create_blueprint(settings, consumer_schema))
     app.register_blueprint(jobs.create_blueprint(settings, consumer_schema, cache.queues.get))
 
     @app.context_processor

@@ -205,6 +205,7 @@ DETAIL_PAGES: Final = {
     "consumer-failing": None,
     "consumer-retrying": None,
     "consumer-paused": None,
+    "operator-pause": ("pauses.overview", "Consumers"),
     "events-parked": None,
     "dead-letters": ("dead.consumers", "Dead letters"),
     "jobs-orphaned": ("jobs.overview", "Jobs"),

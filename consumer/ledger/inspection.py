@@ -14,6 +14,7 @@ from psycopg.rows import tuple_row
 
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
+from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary, GapSummary
@@ -86,6 +87,13 @@ def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[Ga
         if summary := summarize_gap(gap):
             found.setdefault(gap.consumer, []).append(summary)
     return found
+
+
+def pause_times(connection: Connection[Any], schema: str) -> dict[str, str] | None:
+    """Return the consumers that an operator has paused, each with the time in ISO 8601 format."""
+    if not _readable(connection, schema, "consumer_pauses"):
+        return None
+    return {name: pause.since for name, pause in list_pauses(connection, schema).items()}
 
 
 def summarize_failures(connection: Connection[Any], schema: str, consumer: str) -> list[FailureSummary]:

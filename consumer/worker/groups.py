@@ -5,16 +5,22 @@ from __future__ import annotations
 import time
 from collections import Counter
 
+from consumer.ledger import LeasedRetry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.crash_recovery import SUSPECT_AFTER
 from consumer.worker.fetcher import Fetcher
 from consumer.worker.held import HeldDeliveries
-from consumer.worker.limits import LIMITS_SECONDS
+from consumer.worker.pause import POLL_SECONDS
 from consumer.worker.progress import ProgressReporter
 from consumer.worker.settlement import Settlement
 from outbox.transport import Delivery
+
+#: After this time, a group checks for an operator's pause between handler calls, which takes a second connection.
+#: Groups of single events end sooner, so this applies to slow batch handlers.
+_LONG_GROUP_SECONDS = 1.5
 
 
 class GroupRunner:
@@ -37,21 +43,23 @@ class GroupRunner:
         self._fetcher = fetcher
         self._progress = progress
         self._settlement = Settlement(context, processor, held, fetcher, progress)
+        self._group_started = 0.0
         # Releasing events reorders them, which a topic's only worker must not do.
         consumer = context.consumer
         self._shares_work = consumer.has_queues or (context.settings.processes > 1 and not consumer.has_key_order)
 
     def step(self) -> Counter[Outcome]:
         """Fetch deliveries unless some are left, and process and acknowledge one group."""
+        limits = self._fetcher.limits
+        if (not self._held.fetched or limits.is_paused_by_operator()) and limits.is_paused():
+            self._wait_paused()
+            return Counter()
         if not self._held.fetched:
-            if self._fetcher.limits.is_paused():
-                self._stopping.wait(min(self._settings.block_seconds, LIMITS_SECONDS))
-                return Counter()
             self._held.fetched = self._fetcher.fetch()
             self._sizer.record_read(self._held.fetched)
         else:  # one read can take minutes to process, and a worker that stops reporting appears stalled
-            self._fetcher.limits.reporter.refresh()
-        if not self._held.fetched or self._stopping.is_set():
+            limits.reporter.refresh()
+        if not self._held.fetched or self._stopping.is_set() or limits.is_paused_by_operator():
             return Counter()
         return self._run_group()
 
@@ -72,8 +80,20 @@ class GroupRunner:
     def close(self) -> None:
         """Do nothing: the worker's thread owns all resources."""
 
+    def _wait_paused(self) -> None:
+        """Keep a stream's fetched events, which preserves their order, and release jobs, retries and suspects."""
+        fetched = self._held.fetched
+        if fetched and (
+            self._shares_work or any(isinstance(d, LeasedRetry) or d.count > SUSPECT_AFTER for d in fetched)
+        ):
+            self._held.fetched = []
+            self._held.release(fetched)
+        elif fetched:
+            self._held.keep()
+        self._stopping.wait(min(self._settings.block_seconds, POLL_SECONDS))
+
     def _run_group(self) -> Counter[Outcome]:
-        started = time.monotonic()
+        started = self._group_started = time.monotonic()
         size = self._sizer.group_size(self._held.fetched)
         batch, rest = self._held.fetched[:size], self._held.fetched[size:]
         self._held.running = batch
@@ -96,4 +116,7 @@ class GroupRunner:
 
     def _should_stop(self) -> bool:
         """Return whether to stop starting deliveries from the current group."""
-        return self._stopping.is_set() or self._sizer.is_overrun
+        if self._stopping.is_set() or self._sizer.is_overrun:
+            return True
+        is_long = time.monotonic() >= self._group_started + _LONG_GROUP_SECONDS
+        return is_long and self._fetcher.limits.is_paused_by_operator()

@@ -1,4 +1,4 @@
-"""Pause a consumer that has too many dead letters or scheduled retries."""
+"""Pause a consumer that has too many dead letters or scheduled retries, or that an operator has paused."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import time
 
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
+from consumer.worker.pause import PausePoller
 from consumer.worker.status_report import StatusReporter
 from outbox.scheduler import Timer
-from outbox.telemetry import Paused
+from outbox.telemetry import OperatorPause, Paused
 
 _log = logging.getLogger("consumer.worker")
 
@@ -21,7 +22,7 @@ _REMIND_SECONDS = 60.0
 
 
 class FailureLimits:
-    """Checks CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_MAX_WAITING."""
+    """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
 
     def __init__(self, context: WorkerContext, processor: Processor) -> None:
         self._consumer = context.consumer
@@ -29,13 +30,23 @@ class FailureLimits:
         self._observe = context.observe
         self._processor = processor
         self.reporter = StatusReporter(context, processor.summarize_failures, processor.summarize_gaps)
+        self._operator = PausePoller(context, processor)
         self.timer = Timer()
         self._logged_at = float("-inf")
         self.too_many_dead = self.too_many_retries = False
 
+    def is_paused_by_operator(self) -> bool:
+        """Return whether an operator has paused the consumer. Queries PostgreSQL at most twice per second."""
+        if self._operator.poll():
+            self.timer.trigger()  # reports the change
+        return self._operator.pause is not None
+
     def is_paused(self) -> bool:
-        """Return whether the dead letter limit pauses processing. Also check the retry limit, which pauses reading."""
-        settings = self._settings
+        """Return whether an operator or the dead letter limit pauses processing.
+
+        Also check the retry limit, which pauses reading.
+        """
+        settings, by_operator = self._settings, self.is_paused_by_operator()
         if self.timer.is_due():
             self.timer.reset(LIMITS_SECONDS)
             limit = settings.dead_letter_limit
@@ -47,8 +58,10 @@ class FailureLimits:
             self._log_status(before)
             self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
             reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
-            self.reporter.report(reason, failing=bool(dead or waiting))
-        return self.too_many_dead
+            pause = self._operator.pause
+            self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
+            self.reporter.report(reason, bool(dead or waiting), pause.since if pause else None)
+        return self.too_many_dead or by_operator
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
         settings, name, now = self._settings, self._consumer.name, (self.too_many_dead, self.too_many_retries)

@@ -30,26 +30,26 @@ class StatusReporter:
         self._reports = context.transport.reports if isinstance(context.transport, Router) else None
         self._summarize, self._summarize_gaps = summarize, summarize_gaps
         self._timer = Timer()
-        self._state: tuple[str | None, bool] = (None, False)
+        self._state: tuple[str | None, bool, str | None] = (None, False, None)
         self._denial_logged = False
 
     def refresh(self) -> None:
         """Write a report with the last pause state, if one is due. Raises like `report`."""
         self.report(*self._state)
 
-    def report(self, paused: str | None, failing: bool) -> None:
+    def report(self, paused: str | None, failing: bool, paused_at: str | None = None) -> None:
         """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
 
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
-        if self._reports is None or not (self._timer.is_due() or (paused, failing) != self._state):
+        if self._reports is None or not (self._timer.is_due() or (paused, failing, paused_at) != self._state):
             return
         failures, gaps = self._summarize(), self._summarize_gaps()
-        self._state = paused, failing
+        self._state = paused, failing, paused_at
         self._timer.reset(_REPORT_SECONDS)
         try:
-            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused, gaps)
+            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused, gaps, paused_at)
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
             if isinstance(error, StreamUnusable) and not self._denial_logged:

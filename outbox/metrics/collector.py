@@ -24,6 +24,7 @@ from outbox.telemetry import (
     EventsLost,
     Measurement,
     OpenGaps,
+    OperatorPause,
     Outcomes,
     Paused,
     Published,
@@ -123,6 +124,8 @@ class Metrics(Collector):
                 self._set("outbox_consumer_paused", (consumer, "dead_letters"), dead_letters)
                 self._set("outbox_consumer_paused", (consumer, "waiting"), waiting)
                 self._set("outbox_consumer_paused", (consumer, "copy"), copy)
+            case OperatorPause(consumer, paused_seconds):
+                self._set("outbox_consumer_operator_pause_seconds", (consumer,), paused_seconds or 0.0)
             case OpenGaps(consumer, conditions):
                 for condition, gaps in conditions:
                     self._set("outbox_consumer_gaps", (consumer, condition), gaps)

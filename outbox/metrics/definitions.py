@@ -130,6 +130,14 @@ METRICS: Final = (
         " expired.",
     ),
     Metric(
+        "outbox_consumer_operator_pause_seconds",
+        "gauge",
+        ("consumer",),
+        "seconds",
+        "consumer",
+        "Time since an operator paused the consumer; 0 if it is not paused.",
+    ),
+    Metric(
         "outbox_consumer_paused",
         "gauge",
         ("consumer", "reason"),

@@ -23,11 +23,15 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     if failures is None:
         return {}
     gaps = extension.gap_summaries(connection, schema) or {}
-    topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps)}
+    pauses = extension.pause_times(connection, schema) or {}
+    topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *pauses)}
     for name, topic, _ in extension.subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
     return {
-        name: ConsumerStatus(name, topics[name], failures.get(name, []), gaps=gaps.get(name, [])) for name in topics
+        name: ConsumerStatus(
+            name, topics[name], failures.get(name, []), gaps=gaps.get(name, []), paused_at=pauses.get(name)
+        )
+        for name in topics
     }
 
 
@@ -42,9 +46,11 @@ def merge_consumers(
     merged = dict(stored)
     for name, report in reports.items():
         if name in stored:
-            merged[name] = replace(report, failures=stored[name].failures, gaps=stored[name].gaps)
+            own = stored[name]
+            merged[name] = replace(report, failures=own.failures, gaps=own.gaps, paused_at=own.paused_at)
         elif any(topic not in foreign_topics for topic in report.topics):
-            merged[name] = report
+            # Without a running worker, the consumer may have been resumed since its report.
+            merged[name] = report if report.is_current else replace(report, paused_at=None)
     return [merged[name] for name in sorted(merged)]
 
 

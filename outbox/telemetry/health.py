@@ -13,6 +13,7 @@ import struct
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Final, Literal
 
 from outbox.errors import StaleConsumer, StaleRelay, TransportError
@@ -24,6 +25,8 @@ _PROGRESS, _LAST_FAILURE, _OPERATION_START, _OPERATION_DEADLINE = 0, 8, 16, 24
 #: Offsets of two flags and two length-prefixed strings.
 _STOPPING, _STALLED, _FAILURE_REASON, _OPERATION = 32, 271, 33, 272
 _TEXT_BYTES: Final = 230
+#: Offset of the Unix time of an operator's pause.
+_PAUSED_AT = 504
 
 LoopStatus = Literal["ok", "waits", "stands still"]
 
@@ -99,6 +102,10 @@ class Heartbeat:
         self._memory[_STALLED] = self._memory[_OPERATION] = 0
         struct.pack_into("d", self._memory, _OPERATION_DEADLINE, 0.0)
 
+    def record_pause(self, paused_at: datetime | None) -> None:
+        """Record an operator's pause, or its end. A paused loop stays ready, so that a fix can be rolled out."""
+        struct.pack_into("d", self._memory, _PAUSED_AT, paused_at.timestamp() if paused_at else 0.0)
+
     def record_shutdown(self) -> None:
         """Record a shutdown request. Safe in a signal handler."""
         self._memory[_STOPPING] = 1
@@ -121,6 +128,8 @@ class Heartbeat:
             return LoopHealth(
                 name, "stands still", seconds, activity or waiting_for or "waiting for a server response or a lock"
             )
+        if not activity and (paused_at := self._timestamp(_PAUSED_AT)):
+            activity = f"paused by an operator since {datetime.fromtimestamp(paused_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
         return LoopHealth(name, "waits" if waiting_for else "ok", seconds, waiting_for or activity)
 
     def _timestamp(self, offset: int) -> float:

@@ -162,6 +162,14 @@ class Paused:
 
 
 @dataclass(frozen=True, slots=True)
+class OperatorPause:
+    """The time since an operator paused a consumer, or None if it is not paused. Reported repeatedly, like `Paused`."""
+
+    consumer: str
+    seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
 class Claimed:
     """A consumer claimed `deliveries` from other workers and found `missing` entries deleted while pending."""
 
@@ -192,6 +200,7 @@ Measurement = (
     | Outcomes
     | Applied
     | Paused
+    | OperatorPause
     | Claimed
     | OpenGaps
 )

@@ -22,6 +22,8 @@ REPORTS_KEY: Final = "{@consumers}"
 SUMMARY_ROWS: Final = 10_000
 #: Dead letters up to this age count as `FailureSummary.recent`.
 RECENT_SECONDS: Final = 300.0
+#: Age up to which a report's pause state is current. Workers report about every 5 seconds.
+CURRENT_REPORT_SECONDS: Final = 60.0
 
 _REFUSED: Final = " refused"
 _WRITE: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
@@ -74,6 +76,7 @@ class ConsumerStatus:
         paused: The limit that has paused it: ``dead_letters`` or ``waiting``.
         reported_seconds: Time since a worker last reported. None if there is no report.
         refused_seconds: Time since a worker reported that its database is refused as a copy, if one has.
+        paused_at: When an operator paused it, in ISO 8601 format. None if it is not paused by an operator.
     """
 
     name: str
@@ -83,6 +86,12 @@ class ConsumerStatus:
     reported_seconds: float | None = None
     gaps: list[GapSummary] = field(default_factory=list)
     refused_seconds: float | None = None
+    paused_at: str | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether a worker has reported recently enough for the pause state to hold."""
+        return self.reported_seconds is not None and self.reported_seconds <= CURRENT_REPORT_SECONDS
 
 
 class ConsumerReports:
@@ -99,6 +108,7 @@ class ConsumerReports:
         failures: Sequence[FailureSummary],
         paused: str | None,
         gaps: Sequence[GapSummary] = (),
+        paused_at: str | None = None,
     ) -> None:
         """Replace a consumer's report."""
         text = json.dumps(
@@ -107,6 +117,7 @@ class ConsumerReports:
                 "failures": [asdict(each) for each in failures],
                 "paused": paused,
                 "gaps": [asdict(each) for each in gaps],
+                "paused_at": paused_at,
             }
         )
         answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
@@ -164,4 +175,5 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         for each in report.get("gaps", ())
     ]
     topics = list(map(str, report["topics"]))
-    return ConsumerStatus(name, topics, failures, str(report["paused"] or "") or None, age, gaps)
+    paused, paused_at = (str(value or "") or None for value in (report["paused"], report.get("paused_at")))
+    return ConsumerStatus(name, topics, failures, paused, age, gaps, paused_at=paused_at)

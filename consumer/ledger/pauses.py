@@ -1,0 +1,71 @@
+"""SQL for ``consumer_pauses``: consumers that an operator has paused.
+
+Invariant: a pause does not count towards the deadlines of parked events. One statement ends it and extends them, so no
+worker can see the consumer resumed with the old deadlines.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """An operator's pause.
+
+    Attributes:
+        seconds: Its duration so far, by PostgreSQL's clock.
+    """
+
+    paused_at: datetime
+    seconds: float
+
+    @property
+    def since(self) -> str:
+        """`paused_at` in ISO 8601 format."""
+        return f"{self.paused_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def list_pauses(connection: Connection, schema: str, consumer: str | None = None) -> dict[str, Pause]:
+    """Return the pause of one consumer or of all, by name. Reads a table that is usually empty."""
+    statement = """
+        SELECT consumer, paused_at, greatest(0, extract(epoch FROM clock_timestamp() - paused_at))::float8
+        FROM {consumer_pauses} WHERE consumer = coalesce(%s, consumer)
+    """
+    rows = execute(connection, qualify(schema, statement), (consumer,), binary=True)
+    return {name: Pause(paused_at, seconds) for name, paused_at, seconds in rows}
+
+
+class Pauses(ConsumerQueries):
+    """The pause of one consumer."""
+
+    def current(self, connection: Connection) -> Pause | None:
+        """Return the pause, if there is one."""
+        return list_pauses(connection, self.schema, self.consumer).get(self.consumer)
+
+    def begin(self, connection: Connection) -> bool:
+        """Pause the consumer. Return False if it already was, which keeps the original time."""
+        statement = "INSERT INTO {consumer_pauses} (consumer) VALUES (%s) ON CONFLICT DO NOTHING"
+        return self._run(connection, statement, (self.consumer,)).rowcount > 0
+
+    def end(self, connection: Connection) -> bool:
+        """Resume the consumer, and return whether it was paused.
+
+        Scans the consumer's message_failures rows and updates the parked ones. It skips those that a running handler
+        has locked. Due times stay: an event that is leased before its deadline is parked again.
+        """
+        statement = """
+            WITH ended AS (
+                DELETE FROM {consumer_pauses} WHERE consumer = %(consumer)s
+                RETURNING greatest(interval '0', clock_timestamp() - paused_at) AS duration
+            ), extended AS (
+                UPDATE {message_failures} SET give_up_at = give_up_at + duration FROM ended WHERE id IN (
+                    SELECT id FROM {message_failures}
+                    WHERE consumer = %(consumer)s AND give_up_at IS NOT NULL FOR UPDATE SKIP LOCKED)
+            )
+            SELECT FROM ended
+        """
+        return self._run(connection, statement, {"consumer": self.consumer}).rowcount > 0
