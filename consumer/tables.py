@@ -151,7 +151,13 @@ def metadata(schema: str = "public") -> MetaData:
         Column("key", Text, doc="the event's key"),
         Column("version", BigInteger, doc="the event's version"),
         Column("fields", ARRAY(LargeBinary), nullable=False, doc="the raw entry"),
-        Column("reason", Text, nullable=False, doc="`failed`, `no_handler` or `gap` (a version before it is missing)"),
+        Column(
+            "reason",
+            Text,
+            nullable=False,
+            doc="`failed`, `no_handler`, `gap` (a version before it is missing) or `key_blocked` (an earlier event of "
+            "its key is unfinished)",
+        ),
         Column(
             "attempts",
             Integer,
@@ -168,7 +174,12 @@ def metadata(schema: str = "public") -> MetaData:
             doc="starts since the last recorded outcome; detects repeated crashes",
         ),
         Column("lease", Uuid, doc="the lease token, valid until `next_attempt_at`"),
-        Column("next_attempt_at", time, nullable=False, server_default=text("clock_timestamp()"), doc="when it is due"),
+        Column(
+            "next_attempt_at",
+            time,
+            server_default=text("clock_timestamp()"),
+            doc="when it is due; NULL while its key is blocked",
+        ),
         Column("give_up_at", time, doc="when a parked event is dead-lettered"),
         Column(
             "past_gap",
@@ -201,7 +212,7 @@ def metadata(schema: str = "public") -> MetaData:
         Index("message_failures_gap", "consumer", "topic", "key", "version", postgresql_where="reason = 'gap'"),
         Index("message_failures_failed", "consumer", postgresql_where="reason = 'failed'"),
         Index("message_failures_type", "consumer", "type", postgresql_where="reason = 'no_handler'"),
-        info={"doc": "Delivered events waiting for a retry, a handler or an earlier version."},
+        info={"doc": "Delivered events waiting for a retry, a handler, an earlier version or an earlier event."},
     )
     Table(
         "consumer_checkpoints",
@@ -262,5 +273,39 @@ def metadata(schema: str = "public") -> MetaData:
         Column("consumer", Text, primary_key=True, doc="the consumer"),
         Column("paused_at", time, nullable=False, server_default=text("clock_timestamp()"), doc="when it was paused"),
         info={"doc": "Consumers that an operator has paused with `consumer pause`."},
+    )
+    Table(
+        "consumer_key_backlog",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("topic", Text, nullable=False, doc="the topic"),
+        Column("key", Text, nullable=False, doc="the key"),
+        Column("position", BigInteger, Identity(always=True), nullable=False, doc="orders the events of a key"),
+        Column("event_id", Uuid, nullable=False, doc="an event in `message_failures` or `dead_letters`"),
+        PrimaryKeyConstraint("consumer", "topic", "key", "position"),
+        UniqueConstraint("event_id", "consumer", name="consumer_key_backlog_event"),
+        info={"doc": "The unfinished events of each `Order.KEY` key, in order. The first blocks the others."},
+    )
+    Table(
+        "consumer_workers",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("token", Uuid, nullable=False, doc="identifies one run of a worker"),
+        Column("name", Text, nullable=False, doc="the worker's name in the consumer group"),
+        Column("lanes", ARRAY(Text), nullable=False, doc="the streams that it can own"),
+        Column("expires_at", time, nullable=False, doc="when its lease ends, unless it is renewed"),
+        PrimaryKeyConstraint("consumer", "token"),
+        info={"doc": "The leases of the workers that run `Order.KEY` handlers."},
+    )
+    Table(
+        "consumer_lanes",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("stream", Text, nullable=False, doc="the lane's stream"),
+        Column(
+            "owner", Uuid, nullable=False, doc="a token in `consumer_workers`; the lane is free if that has expired"
+        ),
+        PrimaryKeyConstraint("consumer", "stream"),
+        info={"doc": "The worker that reads each lane, for consumers with `Order.KEY` handlers."},
     )
     return meta

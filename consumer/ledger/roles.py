@@ -19,6 +19,9 @@ CONSUMING: Final[Privileges] = {
     "consumer_positions": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_gaps": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_pauses": "SELECT",
+    "consumer_key_backlog": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_workers": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_lanes": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}

@@ -36,6 +36,9 @@ _TABLES = (
     "consumer_positions",
     "consumer_gaps",
     "consumer_pauses",
+    "consumer_key_backlog",
+    "consumer_workers",
+    "consumer_lanes",
 )
 
 
