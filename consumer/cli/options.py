@@ -41,6 +41,7 @@ REASONS = (
     "connection_lost",
     "failed",
     "gap",
+    "key_blocked",
     "no_handler",
     "no_key",
     "no_version",

@@ -2,6 +2,7 @@
 
 * `processed`: deduplication (``processed_messages``).
 * `versions`: ordering (``entity_versions``).
+* `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
 * `retries`: scheduled retries and parked events (``message_failures``).
 * `dead_letters`: permanent failures (``dead_letters``).
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
@@ -19,6 +20,7 @@ from __future__ import annotations
 from consumer.ledger.dead_letters import MAX_EVENT_BYTES, TRUNCATED_BYTES, DeadLetter, DeadLetters
 from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
+from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
 from consumer.ledger.operations import Operations, registered_queues
 from consumer.ledger.processed import ClaimResult, ProcessedMessages, claim_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
@@ -28,6 +30,7 @@ from consumer.ledger.statements import Connection
 from consumer.ledger.versions import Entity, Versions
 
 __all__ = [
+    "KEY_BLOCKED",
     "MAX_EVENT_BYTES",
     "TRUNCATED_BYTES",
     "ClaimResult",
@@ -40,6 +43,7 @@ __all__ = [
     "Ledger",
     "LedgerPartitions",
     "Operations",
+    "OrderingKey",
     "ProcessedMessages",
     "Retention",
     "RetentionHolder",
@@ -62,6 +66,7 @@ class Ledger:
         self.schema = schema
         self.processed = ProcessedMessages(consumer, schema)
         self.versions = Versions(consumer, schema)
+        self.key_backlog = KeyBacklog(consumer, schema)
         self.retries = Retries(consumer, schema)
         self.dead_letters = DeadLetters(consumer, schema)
         self.retention = Retention(consumer, schema)

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
+from consumer.ledger.key_backlog import OrderingKey, lock_id
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
@@ -32,7 +33,7 @@ class ClaimResult(enum.Enum):
     """The result of `ProcessedMessages.claim_one`."""
 
     DUPLICATE = b"0"
-    OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or follows a gap
+    OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or early, or the key is blocked
     READY = b"2"  # the ledger row was inserted, and the version, if any, was advanced
 
 
@@ -116,6 +117,23 @@ class ProcessedMessages(ConsumerQueries):
         ) AS r (result)
         """
     )
+    _CLAIM_KEYED = (
+        _CLAIM_ONE
+        + """
+        SELECT result, set_config('lock_timeout', lock_timeout, true) FROM before, (
+            SELECT CASE
+                WHEN count(*) = 0 THEN 0
+                WHEN EXISTS (SELECT FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6) THEN 1
+                WHEN pg_advisory_xact_lock($7::bigint)::text = '' THEN 2
+            END FROM claimed
+        ) AS r (result)
+        """
+    )
+
+    def claim_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> tuple[str, list[str]]:
+        """Like `claim_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
+        values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex, *key]
+        return qualify(self.schema, self._CLAIM_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
 
     def claim_one(
         self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float

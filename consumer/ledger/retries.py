@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import groupby
 from typing import Any
@@ -43,7 +43,7 @@ class LeasedRetry(Delivery):
     Attributes:
         id: The row ID.
         lease: The token that distinguishes this lease from later ones.
-        reason: ``failed`` (a retry), ``no_handler`` or ``gap`` (earlier versions are missing).
+        reason: ``failed`` (a retry), ``no_handler``, ``gap`` (earlier versions are missing) or ``key_blocked``.
         attempts: Failures that count towards the retry limit.
         tries: All failures.
         starts: Starts since the last recorded outcome, including this one.
@@ -51,6 +51,8 @@ class LeasedRetry(Delivery):
         past_gap: It may be applied even if earlier versions are missing.
         first_failed_at: When it first failed or was parked.
         dead_letter: Set if the event is dead and only awaits the `on_dead` callback.
+        lease_seconds: The duration for which it was leased.
+        is_read_ahead: Its row stays parked until the preceding event of its key is finished.
     """
 
     id: int = 0
@@ -63,6 +65,8 @@ class LeasedRetry(Delivery):
     past_gap: bool = False
     first_failed_at: datetime | None = None
     dead_letter: str | None = None
+    lease_seconds: float = 0.0
+    is_read_ahead: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +77,7 @@ class ScheduledRetry:
         delivery: The original delivery.
         event: The decoded event; None for a requeued entry that is still undecodable.
         reason: See `LeasedRetry`.
-        seconds: The retry delay or, for a parked event, the time until it is dead-lettered.
+        seconds: The retry delay or, for a parked event, the time until it is dead-lettered. None for no deadline.
         attempts, tries, starts: The new counter values.
         error_class, error, causes, traceback: The handler's exception.
         dead_letter: See `LeasedRetry`.
@@ -82,7 +86,7 @@ class ScheduledRetry:
     delivery: Delivery
     event: Envelope | None
     reason: str
-    seconds: float
+    seconds: float | None
     attempts: int = 0
     tries: int = 0
     starts: int = 0
@@ -141,12 +145,49 @@ class Retries(ConsumerQueries):
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
             parameters = (self.consumer, suspect, number, LEASED_BYTES, token, seconds)
             if rows := self._run(connection, statement, parameters, binary=True).fetchall():
-                return [_leased(row, token) for row in rows], 0.0
+                return [_leased(row, token, seconds) for row in rows], 0.0
         next_due = """
             SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {message_failures} WHERE consumer = %s
         """
         [(due_seconds,)] = self._run(connection, next_due, (self.consumer,))
         return [], due_seconds
+
+    def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
+        """Return the events parked behind those of one lease, each key in order, up to about `LEASED_BYTES`.
+
+        They get the lease's token but stay parked until `KeyBacklog.finish` passes the lease on, so a failure or crash
+        leaves nothing to undo. Uses the indexes of consumer_key_backlog, and skips locked rows.
+        """
+        statement = """
+            WITH leased AS (
+                SELECT consumer, topic, key, event_id, count(*) OVER (PARTITION BY topic, key) AS of_key
+                FROM {message_failures} WHERE id = ANY (%(ids)s::bigint[]) AND lease = %(lease)s
+            ), successors AS MATERIALIZED (
+                SELECT f.id, b.position, sum(f.bytes) OVER (ORDER BY b.position) - f.bytes AS bytes_before
+                FROM leased, LATERAL (
+                    SELECT position, event_id, first_value(event_id) OVER (ORDER BY position) AS first FROM (
+                        SELECT position, event_id FROM {consumer_key_backlog}
+                        WHERE consumer = leased.consumer AND topic = leased.topic AND key = leased.key
+                        ORDER BY position LIMIT %(per_key)s + 1) AS page
+                ) AS b, LATERAL (
+                    SELECT id, (SELECT coalesce(sum(octet_length(part)), 0) FROM unnest(fields) AS part) AS bytes
+                    FROM {message_failures}
+                    WHERE consumer = leased.consumer AND event_id = b.event_id AND next_attempt_at IS NULL
+                    FOR UPDATE SKIP LOCKED
+                ) AS f
+                WHERE of_key = 1 AND b.first = leased.event_id
+            ), marked AS (
+                UPDATE {message_failures} SET lease = %(lease)s
+                WHERE id = ANY (ARRAY(SELECT id FROM successors WHERE bytes_before < %(bytes)s)) RETURNING *
+            )
+            SELECT stream, stream_id, fields, id, reason, attempts, tries, starts + 1, false, past_gap, first_failed_at,
+                   dead_letter
+            FROM marked JOIN successors USING (id) ORDER BY position
+        """
+        token, seconds = leased[0].lease, leased[0].lease_seconds
+        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
+        rows = self._run(connection, statement, parameters, binary=True)
+        return [replace(_leased(row, token, seconds), is_read_ahead=True) for row in rows]
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
@@ -239,7 +280,8 @@ class Retries(ConsumerQueries):
             UPDATE {message_failures}
             SET lease = NULL, starts = greatest(starts - 1, 0), next_attempt_at = clock_timestamp()
             WHERE id IN (
-                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
+                SELECT id FROM {message_failures}
+                WHERE id = ANY (%s::bigint[]) AND lease = %s AND next_attempt_at IS NOT NULL FOR UPDATE SKIP LOCKED
             )
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
@@ -251,7 +293,8 @@ class Retries(ConsumerQueries):
             UPDATE {message_failures}
             SET next_attempt_at = greatest(next_attempt_at, clock_timestamp() + make_interval(secs => %s))
             WHERE id IN (
-                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
+                SELECT id FROM {message_failures}
+                WHERE id = ANY (%s::bigint[]) AND lease = %s AND next_attempt_at IS NOT NULL FOR UPDATE SKIP LOCKED
             )
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
@@ -318,7 +361,7 @@ class Retries(ConsumerQueries):
         return int(row[0]) if row else 0
 
 
-def _leased(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
+def _leased(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:
     stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first, dead_letter = row
     fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
     return LeasedRetry(
@@ -336,4 +379,5 @@ def _leased(row: Sequence[Any], token: uuid.UUID) -> LeasedRetry:
         past_gap,
         first,
         dead_letter,
+        seconds,
     )

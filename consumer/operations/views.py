@@ -13,7 +13,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
-from consumer.ledger import FailedMessage
+from consumer.ledger import KEY_BLOCKED, FailedMessage
 from consumer.operations.dead_letters import Kept
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.counts import format_count
@@ -89,7 +89,7 @@ def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str,
         else value
         for name, value in asdict(item).items()
     }
-    for name in ("cut",) if item.next_attempt_at else ("next_attempt_at", "give_up_at"):
+    for name in ("cut",) if item.next_attempt_at or item.reason == KEY_BLOCKED else ("next_attempt_at", "give_up_at"):
         del found[name]
     if not traceback:
         del found["traceback"]

@@ -1,4 +1,4 @@
-"""The consumer's own writes in a unit's transaction: ledger rows, versions, retries and dead letters.
+"""The consumer's own writes in a unit's transaction: ledger rows, versions, key backlogs, retries and dead letters.
 
 They all precede the handler, so its role, search path or time-outs cannot affect them. If the handler fails, they are
 rolled back with its effects.
@@ -23,6 +23,7 @@ from consumer.processing.outcomes import (
     Item,
     Outcome,
     ProcessingLimits,
+    park_behind_key,
     park_or_dead_letter,
     retry_or_dead_letter,
 )
@@ -72,13 +73,31 @@ class Bookkeeper:
         outcomes = dict.fromkeys(owned, DUPLICATE)
         claimed = unit if claim is ClaimResult.OUT_OF_ORDER else self._claim(raw, owned)
         outcomes.update((item, self._decide(item)) for item in claimed)
-        if unit[0].entity and unit[0].is_runnable and claimed:
+        if claimed and outcomes[claimed[0]] is APPLIED and self._is_blocked(raw, claimed[0]):
+            outcomes[claimed[0]] = park_behind_key(claimed[0])
+        elif unit[0].entity and unit[0].is_runnable and claimed:
             outcomes |= self._advance_versions(raw, claimed)
         outcomes |= resolve_dead_letters(self._consumer, outcomes)
         self._store(
             raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
         )
+        if claimed:
+            self._update_key_backlog(raw, claimed[0], outcomes[claimed[0]])
         return dict.fromkeys(unit, DUPLICATE) | outcomes
+
+    def _is_blocked(self, raw: Connection, item: Item) -> bool:
+        """Whether an earlier event of its key is unfinished. An item with an ordering key is alone in its unit."""
+        if item.event is None or (key := item.ordering_key) is None:
+            return False
+        return not self._ledger.key_backlog.lock_if_first(raw, key, item.event.id, self.lock_wait.seconds)
+
+    def _update_key_backlog(self, raw: Connection, item: Item, outcome: Outcome) -> None:
+        if item.event is None or (key := item.ordering_key) is None:
+            return
+        if outcome in (RETRY, PARKED, DEAD):
+            self._ledger.key_backlog.append(raw, key, item.event.id, is_retry=item.leased_retry is not None)
+        else:
+            self._ledger.key_backlog.finish(raw, key, item.event.id, item.leased_retry)
 
     def _lock_leases(self, raw: Connection, unit: Unit) -> Unit:
         """Return the unit without the items whose lease another worker has taken over."""

@@ -10,7 +10,16 @@ from typing import Final, Literal
 from consumer.handlers import Consumer, Order, Registered, Retry
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.retry_later import requested_delay
-from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, Entity, LeasedRetry, ScheduledRetry, size
+from consumer.ledger import (
+    KEY_BLOCKED,
+    MAX_EVENT_BYTES,
+    DeadLetter,
+    Entity,
+    LeasedRetry,
+    OrderingKey,
+    ScheduledRetry,
+    size,
+)
 from consumer.ledger.dead_letters import pending_letter
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.errors import class_name, location
@@ -46,7 +55,7 @@ class Outcome(enum.StrEnum):
     IGNORED = "ignored"  # the consumer ignores its type
     DEAD = "dead"  # stored in dead_letters
     RETRY = "retry"  # stored in message_failures for a retry
-    PARKED = "parked"  # stored in message_failures until a handler or the preceding version arrives
+    PARKED = "parked"  # stored in message_failures until a handler arrives or its turn comes
     HELD = "held"  # left pending, usually because another transaction locks its rows
 
     __hash__ = str.__hash__  # Enum's is written in Python, and outcomes are counted per delivery
@@ -122,6 +131,7 @@ class Item:
         reruns: Immediate retries after a deadlock or serialization failure.
         was_called: Its handler has run without a transaction, and `result` or `failure` is yet to be recorded.
         reconnected: It has had its one immediate retry on a new connection.
+        keeps_key_order: It holds its place in its key's order, even without an `Order.KEY` handler.
         leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
     """
 
@@ -141,6 +151,7 @@ class Item:
     was_called: bool = False
     reconnected: bool = False
     on_dead: DeadCallback | None = None
+    keeps_key_order: bool = False
     leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -188,12 +199,11 @@ class Item:
         return Entity(event.topic, "" if handler.order is Order.NEXT else event.type, event.key)
 
     @property
-    def ordering_key(self) -> tuple[str, str] | None:
-        """Its topic and key, if its handler has `Order.KEY`. Items that share them must run one at a time, in order."""
+    def ordering_key(self) -> OrderingKey | None:
+        """Its topic and key, if it is subject to `Order.KEY`. Items that share them run one at a time, in order."""
         event, handler = self.event, self.handler
-        if event is None or handler is None or handler.order is not Order.KEY or event.key is None:
-            return None
-        return event.topic, event.key
+        is_ordered = self.keeps_key_order or (handler is not None and handler.order is Order.KEY)
+        return (event.topic, event.key) if is_ordered and event is not None and event.key is not None else None
 
     @property
     def version(self) -> int:
@@ -209,6 +219,10 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
     handler = item.handler = consumer.handler(event.type)
+    if item.leased_retry and item.leased_retry.reason == KEY_BLOCKED:  # the handler's order may have changed since
+        item.keeps_key_order = True
+    elif handler is None and not consumer.ignores(event.type):  # its future handler may have Order.KEY
+        item.keeps_key_order = consumer.has_key_order
     crashes = (delivery.starts if isinstance(delivery, LeasedRetry) else delivery.count) - 1
     if letter := item.pending_dead_letter:
         item.invalid = item.dead_letter = letter
@@ -293,6 +307,13 @@ def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
         item.dead_letter = DeadLetter(item.delivery, item.event, reason, _EXPIRED[reason], attempts)
         return DEAD
     item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, row.tries if row else 0)
+    return PARKED
+
+
+def park_behind_key(item: Item) -> Outcome:
+    """Park an event, without a deadline, until the earlier events of its key are finished."""
+    attempts, tries = (row.attempts, row.tries) if (row := item.leased_retry) else (0, 0)
+    item.next_retry = ScheduledRetry(item.delivery, item.event, KEY_BLOCKED, None, attempts, tries)
     return PARKED
 
 

@@ -36,7 +36,7 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
             for member in batch:
                 batch_of_key.pop(_key(member), None)
             yield _sorted_batch(batch)
-        if item.is_single:
+        if item.is_single or item.ordering_key:
             yield [item]
         else:
             batches.setdefault(batch_id, []).append(item)

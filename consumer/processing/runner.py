@@ -4,6 +4,7 @@ Invariants:
 
 * An effect and its ledger row commit together, so running an item again is always safe.
 * An item gets its outcome only after COMMIT, and `Runner.run` returns only when every outcome is durable.
+* An `Order.KEY` item starts only after the earlier items of its key have a ledger row.
 * A failure is recorded in a second transaction. If the process dies before that, the event is delivered again.
 """
 
@@ -23,6 +24,7 @@ from consumer.handlers.retry_later import requested_delay
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.invocation import Invocation
+from consumer.processing.key_order import StoppedKeys
 from consumer.processing.on_dead import bound_callback
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
 from consumer.processing.planning import Unit, plan
@@ -79,6 +81,7 @@ class Runner:
         self._is_traced = is_traced()
         self._queue: deque[Unit] = deque()
         self._items: Sequence[Item] = ()
+        self._stopped = StoppedKeys()
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
         self._needs_barrier = False  # one that checks the whole group
         self._flushed_at = time.monotonic()
@@ -98,6 +101,8 @@ class Runner:
             while self._has_work():
                 unit, started = self._queue.popleft(), time.monotonic()
                 self._queue.extendleft(reversed(self._attempt(unit)))
+                if unit[0].outcome is not APPLIED:
+                    self._stopped.record(unit[0])
                 self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
                 self._callbacks.progress()
                 if unit[0].outcome is DUPLICATE and not searched_duplicates:
@@ -116,6 +121,7 @@ class Runner:
             self._transactions.close()
 
     def _plan(self) -> None:
+        self._stopped.reset(self._items)
         self._queue = deque(plan([item for item in self._items if item.outcome is None]))
 
     def _has_work(self) -> bool:
@@ -124,6 +130,10 @@ class Runner:
     def _attempt(self, unit: Unit) -> list[Unit]:
         """Run a unit's transaction. Return the units to run next in its place, if it failed."""
         transactions = self._transactions
+        if outcome := self._stopped.outcome_of(unit[0]):
+            transactions.rollback()  # the previous commit may have begun this unit's transaction
+            unit[0].outcome = outcome
+            return []
         try:
             claim = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, claim)

@@ -255,7 +255,11 @@ class Transactions:
         item = unit[0]
         if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
             return []
-        claim = self._ledger.processed.claim_one(item.event.id, item.entity, item.version, self._lock_wait.seconds)
+        processed, seconds = self._ledger.processed, self._lock_wait.seconds
+        if key := item.ordering_key:
+            claim = processed.claim_keyed(item.event.id, key, seconds)
+        else:
+            claim = processed.claim_one(item.event.id, item.entity, item.version, seconds)
         try:
             return [self._begin, self._encode(*claim)]
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from consumer.handlers import Consumer
-from consumer.ledger import DeadLetter, Entity, LeasedRetry, ScheduledRetry
+from consumer.ledger import KEY_BLOCKED, DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
 
 
 class MemoryProcessedMessages:
@@ -87,6 +87,25 @@ class MemoryRetries:
         ]  # fmt: skip
 
 
+class MemoryKeyBacklog:
+    """The key of each unfinished `Order.KEY` event, in order."""
+
+    def __init__(self) -> None:
+        self.keys: dict[uuid.UUID, OrderingKey] = {}
+
+    def first(self, key: OrderingKey) -> uuid.UUID | None:
+        return next((event_id for event_id, its_key in self.keys.items() if its_key == key), None)
+
+    def lock_if_first(self, _: object, key: OrderingKey, event_id: uuid.UUID, _lock_seconds: float) -> bool:
+        return self.first(key) in (None, event_id)
+
+    def append(self, _: object, key: OrderingKey, event_id: uuid.UUID, **__: object) -> None:
+        self.keys[event_id] = key
+
+    def finish(self, _: object, _key: OrderingKey, event_id: uuid.UUID, _leased: object) -> None:
+        self.keys.pop(event_id, None)
+
+
 class MemoryDeadLetters:
     """Discards dead letters."""
 
@@ -100,8 +119,17 @@ class MemoryLedger:
     def __init__(self) -> None:
         self.processed = MemoryProcessedMessages()
         self.versions = MemoryVersions()
+        self.key_backlog = MemoryKeyBacklog()
         self.retries = MemoryRetries()
         self.dead_letters = MemoryDeadLetters()
+
+    def unblocked(self) -> set[int]:
+        """Return the row IDs of the events that are parked for their key and are now its first."""
+        first = {self.key_backlog.first(key) for key in set(self.key_backlog.keys.values())}
+        return {
+            row_id for row_id, retry in self.retries.scheduled.items()
+            if retry.reason == KEY_BLOCKED and retry.event and retry.event.id in first
+        }  # fmt: skip
 
     def snapshot(self) -> dict[str, Any]:
         """Return a copy of each table's state. Like a PostgreSQL sequence, the ID counter is not rolled back."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
 from consumer.handlers import Consumer
-from consumer.ledger import Ledger
+from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.invocation import check_thread
@@ -55,7 +55,8 @@ class Rehearsal:
 
         Args:
             times: Deliveries per event.
-            shuffled: Use a random order and random group sizes. Otherwise deliver one group in the given order.
+            shuffled: Use a random order and random group sizes, except that `Order.KEY` events first arrive in the
+                order given for their key. Otherwise deliver one group in the given order.
             seed: A seed printed by an earlier call, to reproduce its order.
             strict: Raise for handler errors and events that cannot be applied. If False, inspect the result instead.
 
@@ -68,7 +69,7 @@ class Rehearsal:
         left = [self._delivery(event) for _ in range(times) for event in events]
         if shuffled:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
-            dice.shuffle(left)
+            left = self._shuffled(left, dice)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
         self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
         while left:
@@ -88,11 +89,21 @@ class Rehearsal:
         self._receipts += 1
         return Delivery(event.topic, str(self._receipts), stream_fields(event))
 
+    def _shuffled(self, deliveries: Sequence[Delivery], dice: random.Random) -> list[Delivery]:
+        """Shuffle, then put the `Order.KEY` deliveries of each key back in order, in the places that they received."""
+        items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
+        in_order: dict[OrderingKey, deque[Delivery]] = defaultdict(deque)
+        for item in items:
+            if key := item.ordering_key:
+                in_order[key].append(item.delivery)
+        dice.shuffle(items)
+        return [in_order[key].popleft() if (key := item.ordering_key) else item.delivery for item in items]
+
     def _run_waiting(self, woken: Iterable[int], tried: Counter[int]) -> None:
         """Retry runnable events until they finish, are parked or exhaust their attempts."""
         due = set(woken)
         while True:
-            due |= self._ledger.retries.woken
+            due |= self._ledger.retries.woken | self._ledger.unblocked()
             self._ledger.retries.woken.clear()
             for row in self._ledger.retries.rows.values():
                 event = self._ledger.retries.scheduled[row.id].event

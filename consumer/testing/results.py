@@ -33,7 +33,7 @@ class Unfinished:
 
     Attributes:
         reason: As in ``dead_letters`` (``rejected``, ``attempts``, ``no_key``, …) or ``message_failures`` (``failed``,
-            ``no_handler``, ``gap``), or ``postponed`` after `RetryLater`.
+            ``no_handler``, ``gap``, ``key_blocked``), or ``postponed`` after `RetryLater`.
         error: The error message.
     """
 
@@ -117,8 +117,7 @@ def raise_failures(result: Result) -> None:
         raise failure.error
     for some, what in ((result.dead, "was dead-lettered"), (result.waiting, "waits")):
         for each in some:
-            if each.reason not in ("gap", "postponed") and result.outcome(
-                each.event
-            ):  # skip events left from earlier calls
+            is_expected = each.reason in ("gap", "postponed", "key_blocked")
+            if not is_expected and result.outcome(each.event):  # skip events left from earlier calls
                 error = f" ({each.error})" if each.error else ""
                 raise AssertionError(f"{each.event.type} {each.event.id} {what}: {each.reason}{error}; {hint}")

@@ -8,6 +8,7 @@
 - `gaps`, `backfill`: request the events that the database may lack.
 - `background`: periodic tasks that continue during a handler call.
 - `groups`, `batch_size`, `progress`: processing, sizing and reporting of each group of deliveries.
+- `lanes`, `sequencer`, `deferred`: one reader per lane, and deliveries in stream order, for `Order.KEY`.
 - `slow_handlers`: logs handler calls that approach the liveness limit.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
 - `isolation`: one suspected poison message at a time per process.

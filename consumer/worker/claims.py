@@ -150,17 +150,22 @@ class PendingScanner:
             found += claim.deliveries
             size += bytes_of(claim.deliveries)
             missing += len(claim.missing)
-            if claim.missing:
-                _log.error(
-                    "%d entries of stream %s were deleted while pending for %s, the first is %s: stop the external "
-                    "client that trims or deletes unacknowledged entries",
-                    len(claim.missing),
-                    stream,
-                    self.group,
-                    claim.missing[0],
-                    extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
-                )
+            log_deleted(self.group, stream, claim.missing)
         self.refusal = refusal
         if not more:
             self._finished.clear()
         return found, missing, more
+
+
+def log_deleted(group: str, stream: str, receipts: Sequence[str]) -> None:
+    """Report pending entries that a claim found deleted, if there are any."""
+    if receipts:
+        _log.error(
+            "%d entries of stream %s were deleted while pending for %s, the first is %s: stop the external "
+            "client that trims or deletes unacknowledged entries",
+            len(receipts),
+            stream,
+            group,
+            receipts[0],
+            extra={"action": "pending_deleted", "stream": stream, "missing": len(receipts)},
+        )

@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from consumer.processing.outcomes import Item, Outcome
+from consumer.ledger.gaps import Gaps
+from consumer.processing.outcomes import Item, Outcome, ProcessingLimits, decode
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
 from consumer.worker.held import HeldDeliveries
@@ -62,12 +63,14 @@ def recover(
     streams: Sequence[str],
     recovered: RecoveredDeliveries,
     acknowledge: Callable[[Sequence[Item]], None],
+    is_in_order: Callable[[Delivery, Sequence[Delivery]], bool] = lambda *_: True,
 ) -> None:
     """Take over a crashed worker's deliveries.
 
     Args:
         name: The replacement worker's name in the group.
         recovered: Receives the recovered deliveries. The caller owns them even if this function raises.
+        is_in_order: Whether a delivery may get its ledger row, given the pending deliveries before it.
 
     Raises:
         TransportError: Redis failed; retry later.
@@ -80,7 +83,9 @@ def recover(
         except (GroupLost, StreamUnusable):
             continue
         if len(crash.deliveries) == 1 and not crash.concurrent:
-            for delivery in [d for d in left if _name(d) in crash.deliveries]:
+            for delivery in [
+                d for n, d in enumerate(left) if _name(d) in crash.deliveries and is_in_order(d, left[:n])
+            ]:
                 left.remove(delivery)
                 if item := _record_crash(processor, delivery, recovered):
                     acknowledge([item])
@@ -171,7 +176,9 @@ class CrashRecovery:
         subscription: Subscription,
         held: HeldDeliveries,
         records: Sequence[CrashRecord],
+        free_lanes: Callable[[Sequence[str]], None],
     ) -> None:
+        self._gaps, self._free_lanes = Gaps(context.consumer.name, context.settings.schema_name), free_lanes
         self._consumer, self._transport = context.consumer, context.transport
         self._name, self._state = context.name, context.state
         self._processor, self._subscription, self._held = processor, subscription, held
@@ -199,16 +206,29 @@ class CrashRecovery:
                     self._subscription.streams,
                     recovered,
                     self._held.acknowledge_items,
+                    self._is_in_order,
                 )
             finally:
-                self._held.fetched += recovered.unaffected
-                self._held.suspects += recovered.suspects
+                if self._consumer.has_key_order:  # each lane's next owner takes them in order
+                    self._held.release([*recovered.unaffected, *recovered.suspects])
+                else:
+                    self._held.fetched += recovered.unaffected
+                    self._held.suspects += recovered.suspects
             held += recovered.held
             if recovered.recorded:
                 self._state.mark_progress()
+        self._free_lanes([crash.name for crash in self._records])
         self._subscription.remove_workers([crash.name for crash in self._records])
         self._timer.reset(_LOCKED_RETRY_SECONDS if held else _FINAL_PASS_SECONDS)
         if not held:
             self._state.mark_recovered(len(self._records))
             self._records = [] if self._first_pass_done else [CrashRecord(crash.name) for crash in self._records]
             self._first_pass_done = True
+
+    def _is_in_order(self, delivery: Delivery, earlier: Sequence[Delivery]) -> bool:
+        """Whether the earlier events of its key have ledger rows. PostgreSQL may have lost them in the same outage."""
+        if not self._consumer.has_key_order:
+            return True
+        crashed, *before = (decode(each, self._consumer, ProcessingLimits()) for each in (delivery, *earlier))
+        ids = [item.event.id for item in before if item.event and item.ordering_key == crashed.ordering_key]
+        return crashed.ordering_key is None or not self._processor.query(self._gaps.unprocessed, ids)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 
-from consumer.processing.outcomes import DEAD, PARKED, RETRY, Outcome
+from consumer.processing.outcomes import DEAD, PARKED, RETRY, Item, Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
@@ -17,6 +17,7 @@ from consumer.worker.limits import FailureLimits
 from consumer.worker.reader import DeliveryReader
 from consumer.worker.reclaim import Reclaimer
 from consumer.worker.retries import RetryPoller
+from consumer.worker.sequencer import Sequencer
 from consumer.worker.subscription import Subscription
 from outbox.transport import Delivery
 
@@ -44,6 +45,9 @@ class Fetcher:
         self.limits = FailureLimits(context, processor)
         self._gaps = GapTracker(context, subscription, processor.autocommit)
         self._reclaimer = Reclaimer(context, subscription, sizer, held)
+        is_ordered = context.consumer.has_key_order
+        self._sequencer = Sequencer(context, processor, subscription, sizer, held) if is_ordered else None
+        self._scanner = self._sequencer or self._reclaimer
         self._idle = False  # the last read was empty
         self._suspect_ran = False
         self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
@@ -54,7 +58,11 @@ class Fetcher:
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
+        if self._sequencer:
+            self._sequencer.run_due()
         self._gaps.run_due()
+        if self._sequencer and self._sequencer.awaits_isolation and not self.limits.too_many_retries:
+            return self._sequencer.reclaim()
         if self._held.suspects and not self._suspect_ran and self._reclaimer.suspects_timer.is_due():
             return self._next_suspect()
         self._suspect_ran = False
@@ -77,15 +85,30 @@ class Fetcher:
         if counts[DEAD]:
             self.limits.timer.trigger()
 
+    def defer(self, items: Sequence[Item]) -> None:
+        """Keep the `Order.KEY` items that are HELD, with the later deliveries of their keys, for another attempt."""
+        if self._sequencer:
+            self._sequencer.deferred.defer(items)
+
+    def free_lanes_of(self, crashed: Collection[str]) -> None:
+        """Free the lanes of crashed workers."""
+        if self._sequencer:
+            self._sequencer.lanes.evict(crashed)
+
+    def close(self) -> None:
+        """Free this worker's lanes. Thread-safe."""
+        if self._sequencer:
+            self._sequencer.lanes.leave()
+
     def _next_suspect(self) -> list[Delivery]:
         self._suspect_ran = True
         return self._reclaimer.next_suspect()
 
     def _reclaim(self) -> list[Delivery]:
-        return [] if self.limits.too_many_retries else self._reclaimer.reclaim()
+        return [] if self.limits.too_many_retries else self._scanner.reclaim()
 
     def _lease(self) -> list[Delivery]:
-        return self.retries.lease(self._idle, self._reclaimer.timer.due_at)
+        return self.retries.lease(self._idle, self._scanner.timer.due_at)
 
     def _read(self, max_wait_seconds: float) -> list[Delivery]:
         """Read new deliveries, blocking until other work is due.
@@ -98,9 +121,10 @@ class Fetcher:
             self.retries.timer.due_at, self.retries.wake_timer.due_at, self.limits.timer.due_at, self._gaps.timer.due_at
         )
         if not self.limits.too_many_retries:  # otherwise reclaiming is paused too
-            due = min(0.0 if self._held.suspects else self._reclaimer.timer.due_at, due)
+            due = min(0.0 if self._held.suspects else self._scanner.due_at, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
         if self.limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []
-        return self.reader.read(wait)
+        found = self.reader.read(wait)
+        return self._sequencer.admit(found) if self._sequencer else found

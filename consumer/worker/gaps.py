@@ -106,7 +106,9 @@ class GapTracker:
                     self._log_unusable(gap, error)
                     continue
                 delay = min(delay, wait)
-                if served and request_for(gap).mode == "publish":
+                # Order.KEY waits for a relay that is known to exist, however long it takes.
+                must_wait = self._consumer.has_key_order and gap.idle_seconds is not None
+                if (served or must_wait) and request_for(gap).mode == "publish":
                     held_back.add(gap.stream)
         self._subscription.held_back = held_back
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}

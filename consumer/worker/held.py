@@ -30,6 +30,7 @@ class HeldDeliveries:
         self.fetched: list[Delivery] = []  # fetched deliveries, including running
         self.running: list[Delivery] = []
         self.suspects: list[Delivery] = []  # run last, in isolation; counted as delivered only then
+        self.deferred: list[Delivery] = []  # see `consumer.worker.deferred`
         self.unacknowledged: list[Item] = []
         self.prefetcher = Prefetcher()
         self.claims = Claims(
@@ -49,7 +50,7 @@ class HeldDeliveries:
 
     def all(self) -> list[Delivery]:
         """Return this worker's fetched and leased deliveries, waiting for any prefetch."""
-        return [*self.fetched, *self.suspects, *self.prefetcher.wait()]
+        return [*self.fetched, *self.suspects, *self.deferred, *self.prefetcher.wait()]
 
     def release(self, deliveries: Sequence[Delivery]) -> None:
         try:
@@ -61,16 +62,16 @@ class HeldDeliveries:
     def release_all(self) -> None:
         """Release everything, including finished deliveries that could not be acknowledged."""
         deliveries = [*self.all(), *(item.delivery for item in self.unacknowledged)]
-        self.fetched, self.suspects, self.unacknowledged = [], [], []
+        self.fetched, self.suspects, self.deferred, self.unacknowledged = [], [], [], []
         with suppress(TransportError):  # a failed prefetch holds no deliveries
             self.prefetcher.take()
         self.release(deliveries)
 
     def _renewable(self) -> list[Delivery]:
         """Return the deliveries to renew. During shutdown that is only the current group; the rest are released."""
-        return pending_in_redis(
-            self.running if self._stopping.is_set() else [*self.fetched, *self.suspects, *self.prefetcher.held]
-        )
+        if self._stopping.is_set():
+            return pending_in_redis(self.running)
+        return pending_in_redis([*self.fetched, *self.suspects, *self.deferred, *self.prefetcher.held])
 
     def acknowledge(self) -> None:
         """Acknowledge finished deliveries, including the final status of jobs."""

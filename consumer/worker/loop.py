@@ -152,7 +152,9 @@ class Worker:
         runner = Dispatcher if settings.concurrency > 1 else GroupRunner
         self._runner = runner(context, self._processor, self._sizer, held, self._fetcher, progress)
         self._maintenance = Maintenance(context, self._engine, subscription)
-        self._crash_recovery = CrashRecovery(context, self._processor, subscription, held, wills)
+        self._crash_recovery = CrashRecovery(
+            context, self._processor, subscription, held, wills, self._fetcher.free_lanes_of
+        )
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -219,7 +221,10 @@ class Worker:
         """
         self._held.stop_renewal()
         self._runner.abort()
-        self._held.release(self._held.all())
+        try:
+            self._held.release(self._held.all())
+        finally:
+            self._fetcher.close()
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
@@ -234,6 +239,7 @@ class Worker:
                 self._leave_groups()
         except (TransportError, DatabaseUnavailable) as error:
             _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
+        self._fetcher.close()
         with self._closing:  # wait for a concurrent hand_back_unstarted
             self._closed = True
         self._transport.close()

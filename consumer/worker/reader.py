@@ -35,6 +35,7 @@ class DeliveryReader:
         self._consumer = context.consumer
         self._transport = context.transport
         self._name = context.name
+        self._stopping = context.stopping
         self._subscription = subscription
         self._sizer = sizer
         self._held = held
@@ -74,7 +75,7 @@ class DeliveryReader:
             self._has_backlog
             and not rest
             and batch > _PREFETCH_ABOVE
-            and self._subscription.usable
+            and self._subscription.readable
             and not self._consumer.has_queues
         ):
             streams, count = list(self._subscription.readable), self._sizer.count
@@ -82,6 +83,9 @@ class DeliveryReader:
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
         """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
+        if not streams:  # other workers own all lanes
+            self._stopping.wait(wait)
+            return []
         read, name = self._transport.read, self._consumer.name
         if self._consumer.has_queues and self._sizer.count < len(streams):
             for _ in streams:

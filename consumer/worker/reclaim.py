@@ -40,6 +40,11 @@ class Reclaimer:
         self.suspects_timer = Timer()
         self._scan_seconds = 0.0
 
+    @property
+    def due_at(self) -> float:
+        """The monotonic time at which a blocking read must end."""
+        return self.timer.due_at
+
     def reclaim(self) -> list[Delivery]:
         """Reclaim abandoned deliveries, deferring suspected poison messages. Does nothing while any are deferred."""
         return [] if self._held.suspects else self._defer_suspects(self._claim())

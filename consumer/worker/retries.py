@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import uuid
 
+from consumer.ledger import KEY_BLOCKED, LeasedRetry, Ledger
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
@@ -17,6 +18,12 @@ _WAKE_SECONDS = 5.0
 _SUSPECTS_SECONDS = 5.0
 #: Poll interval for due retries while there is other work.
 _LEASE_SECONDS = 0.25
+#: Maximum parked events that are read ahead per key.
+_READ_AHEAD = 64
+#: Minimum delay between sweeps of the blocked keys, as a multiple of the last sweep's duration.
+_SWEEP_DELAY_FACTOR = 10.0
+#: Interval between sweeps for a consumer that has neither Order.KEY handlers nor blocked keys.
+_UNUSED_SWEEP_SECONDS = 60.0
 
 
 class RetryPoller:
@@ -29,6 +36,9 @@ class RetryPoller:
         # Concurrent retries from several polls share a token, because a transaction or crash record names only one.
         self._token = uuid.uuid4() if context.settings.concurrency > 1 else None
         self.timer, self.wake_timer = Timer(), Timer()
+        self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
+        self._has_key_order = context.consumer.has_key_order
+        self._sweep_timer = Timer()
         self._suspects_timer = Timer(time.monotonic() + _SUSPECTS_SECONDS)
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
         longest = context.consumer.longest_timeout_seconds
@@ -47,6 +57,7 @@ class RetryPoller:
             self._processor.wake()
         if not self.timer.is_due():
             return []
+        has_swept = self._sweep()
         suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
         found, seconds = self._processor.due(self._lease_seconds, self._sizer.count, suspects, self._token)
         if suspects and not (found and found[0].starts > 1):
@@ -59,6 +70,31 @@ class RetryPoller:
             now, interval = time.monotonic(), self._settings.check_seconds
             later = next_scan if now < next_scan <= now + interval else now + interval  # share one wake-up
             self.timer.due_at = later if seconds is None else min(later, now + max(seconds, 0.0))
+            if self._has_key_order and not has_swept:
+                self.timer.due_at = min(self.timer.due_at, self._sweep_timer.due_at)
+        elif successors := self._read_ahead(found):  # the timer stays due, so that the backlog drains
+            return [*found, *successors]
         elif not idle and len(found) < self._sizer.count:  # let due events accumulate
             self.timer.reset(min(self._settings.check_seconds, _LEASE_SECONDS))
         return list(found)
+
+    def _sweep(self) -> bool:
+        """Release the keys whose first event is gone, if that is due. Return whether it was."""
+        if not self._sweep_timer.is_due():
+            return False
+        started = time.monotonic()
+        any_blocked = self._processor.query(self._ledger.key_backlog.sweep)
+        # Without Order.KEY handlers, only another release of the consumer can have blocked a key.
+        is_needed = self._has_key_order or any_blocked
+        self._sweep_timer.reset(
+            (time.monotonic() - started) * _SWEEP_DELAY_FACTOR if is_needed else _UNUSED_SWEEP_SECONDS
+        )
+        return True
+
+    def _read_ahead(self, found: list[LeasedRetry]) -> list[LeasedRetry]:
+        """Return the events that are parked behind `found`. A suspected poison message stays alone."""
+        per_key = min(_READ_AHEAD, self._sizer.count // len(found))
+        may_have_successors = self._has_key_order or any(row.reason == KEY_BLOCKED for row in found)
+        if not (per_key and may_have_successors) or found[0].starts > 1:
+            return []
+        return self._processor.query(self._ledger.retries.read_ahead, found, per_key)

@@ -42,13 +42,16 @@ class Settlement:
             TransportError, DatabaseUnavailable, StaleConsumer: The worker's next iteration acknowledges them.
         """
         self._held.unacknowledged += [i for i in items if not i.leased_retry and i.outcome not in (None, HELD)]
+        self._fetcher.defer(items)
         for item in items:
             if item.failure:  # already stored and logged
                 clear_tracebacks(item.failure.error)
         counts = Counter(item.outcome for item in items if item.outcome is not None)
         self._progress.group_finished(items, counts, seconds)
         self._held.acknowledge()
-        held = [item.delivery for item in items if item.outcome is HELD]
+        held = [
+            item.delivery for item in items if item.outcome is HELD and (item.leased_retry or not item.ordering_key)
+        ]
         # Do not count held deliveries, or they would eventually be treated as poison messages.
         if uncounted := [replace(d, count=d.count - 1) for d in pending_in_redis(held) if d.count > 1]:
             self._transport.recount(self._consumer.name, self._name, uncounted)

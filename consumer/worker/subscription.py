@@ -41,11 +41,17 @@ class Subscription:
         self.unreadable: dict[str, float] = {}  # unreadable streams, with the time of the next warning
         self.cannot_reclaim = False
         self.held_back: set[str] = set()  # streams whose older events are being backfilled first
+        self.selected: set[str] | None = None  # with Order.KEY, the only streams that this worker may read now
         self.gaps_timer = Timer()  # trigger it after opening a gap
         self._lanes_timer = Timer()
 
     @property
     def readable(self) -> list[str]:
+        """The available streams that this worker may read now."""
+        return self.available if self.selected is None else [name for name in self.available if name in self.selected]
+
+    @property
+    def available(self) -> list[str]:
         """The usable streams that are not held back. Without any held back, this is the list `usable` itself."""
         usable = self.usable or []
         return ([stream for stream in usable if stream not in self.held_back] or usable) if self.held_back else usable
