@@ -20,12 +20,13 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.proof.evidence import RESULTS, record
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.key_order_machine import KeyOrderMachine
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.restore_machine import RestoreMachine
 from tests.proof.models.running import STEPS, seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
 
-MACHINES = {"relay": RelayMachine, "consumer": ConsumerMachine, "restore": RestoreMachine}
+MACHINES = {"relay": RelayMachine, "consumer": ConsumerMachine, "key-order": KeyOrderMachine, "restore": RestoreMachine}
 #: Examples per machine and seed.
 _EXAMPLES = 10
 

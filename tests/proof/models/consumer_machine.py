@@ -45,6 +45,8 @@ class ConsumerMachine(FaultMachine):
 
     WORK = ("deliver", "iterate", "worker_resumes", "time_passes")
     sandbox: ClassVar[Sandbox]
+    orders: ClassVar[dict[str, str]] = ORDERS
+    worker_class: ClassVar[type[SteppedWorker]] = SteppedWorker
     #: Commits lost in crashes before a barrier, over all examples, by "direct" or "pooled" connection.
     lost_commits: ClassVar[Counter[str]] = Counter()
 
@@ -72,7 +74,7 @@ class ConsumerMachine(FaultMachine):
         self.db = self.sandbox.connect()
         self.db.execute("CHECKPOINT")  # shortens crash recovery
         self._stack.enter_context(wal_writer_suspended(self.sandbox.postgres))
-        self.model = Effects(ORDERS)
+        self.model = Effects(self.orders)
         self.entries: dict[Delivery, dict[str, Any]] = {}
         self.bugs: dict[Delivery, Bug] = {}
         self.workers = {name: self._worker(name, deployed=False) for name in WORKERS}
@@ -92,7 +94,7 @@ class ConsumerMachine(FaultMachine):
     def _worker(self, name: str, deployed: bool) -> SteppedWorker:
         url = self.sandbox.url(pooled=name == "pooled")
         settings = ConsumerSettings(database_url=url, redis_url=self.sandbox.redis_url, batch_size=5)
-        return SteppedWorker(settings, lambda reach: self._consumer(reach, deployed))
+        return self.worker_class(settings, lambda reach: self._consumer(reach, deployed))
 
     def _consumer(self, reach: Callable[[str], None], deployed: bool) -> Consumer:
         """Build a consumer with every kind of handler. Handlers that write do so before failing."""
@@ -108,7 +110,7 @@ class ConsumerMachine(FaultMachine):
         def effect(event: Envelope) -> dict[str, Any]:
             return {"type": event.type, "key": event.key, "version": event.version, "record": event.payload}
 
-        @created.on("paid")
+        @created.on("paid", order=Order(self.orders["paid"]))
         def paid(event: Envelope, session: Session) -> Any:
             end(event)
             return Execute(EFFECT, effect(event))
@@ -123,9 +125,9 @@ class ConsumerMachine(FaultMachine):
             end(event)
 
         created.on("moved", order=Order.LATEST)(change)
-        created.on("step", order=Order.NEXT)(change)
+        created.on("step", order=Order(self.orders["step"]))(change)
         if deployed:
-            created.on("new")(change)
+            created.on("new", order=Order(self.orders["new"]))(change)
         return created
 
     # --- deliveries
@@ -251,6 +253,11 @@ class ConsumerMachine(FaultMachine):
     def effects(self) -> list[Delivery]:
         return [Delivery(*row) for row in self.db.execute("SELECT type, key, version, record FROM effects ORDER BY id")]
 
+    def events_of(self, query: str) -> list[Delivery]:
+        """Return the events whose IDs a query selects."""
+        events = {fields["id"]: event for event, fields in self.entries.items()}
+        return [events[str(event_id)] for (event_id,) in self.db.execute(query) if event_id]
+
     @invariant()
     def effects_match_model(self) -> None:
         self.model.check_effects(self.effects())
@@ -262,13 +269,10 @@ class ConsumerMachine(FaultMachine):
         for name in self._stopped():
             self.workers[name].resume()
         self._settle()
-        rows = self.db.execute(
-            "SELECT event_id::text FROM message_failures WHERE event_id IS NOT NULL "
-            "UNION ALL SELECT event_id::text FROM dead_letters WHERE event_id IS NOT NULL"
-        )
-        events = {fields["id"]: event for event, fields in self.entries.items()}
-        failed = [events[event_id] for (event_id,) in rows]
+        failed = self.events_of("SELECT event_id FROM message_failures UNION ALL SELECT event_id FROM dead_letters")
         self.model.check_none_lost(self.effects(), failed)
+        blocked = self.events_of("SELECT event_id FROM message_failures WHERE reason = 'key_blocked'")
+        self.model.check_blocked(self.effects(), blocked)
         self.bugs.clear()
         for name in WORKERS:
             self._replace(name, deployed=True)

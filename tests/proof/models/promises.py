@@ -131,14 +131,19 @@ class Effects:
     """Delivered events and the handler effects that they permit.
 
     Attributes:
-        orders: The `consumer.Order` of each type: "any", "latest" or "next".
+        orders: The `consumer.Order` of each type: "any", "key", "latest" or "next".
+        discarded: Dead letters that an operator has deleted.
     """
 
     def __init__(self, orders: dict[str, str]) -> None:
         self.orders = orders
         self.delivered: set[Delivery] = set()
+        self.discarded: set[Delivery] = set()
+        self._by_key: dict[str, list[Delivery]] = {}  # the events with order "key", by first delivery
 
     def deliver(self, delivery: Delivery) -> None:
+        if self.orders[delivery.type] == "key" and delivery not in self.delivered:
+            self._by_key.setdefault(delivery.key, []).append(delivery)
         self.delivered.add(delivery)
 
     # --- guarantees
@@ -151,6 +156,11 @@ class Effects:
         twice = [event for event, times in Counter(effects).items() if times > 1]
         assert not twice, f"applied twice: {twice}"
 
+        for key, events in self._by_key.items():
+            expected = [event for event in events if event not in self.discarded]
+            applied = [event for event in effects if event in events]
+            assert applied == expected[: len(applied)], f"{key}: applied {applied} out of the order {expected}"
+
         for (kind, key), versions in _versions(effects).items():
             if self.orders[kind] == "latest":
                 assert versions == sorted(set(versions)), f"{kind} of {key}: a stale version was applied: {versions}"
@@ -162,14 +172,21 @@ class Effects:
         assert len(failed) == len(set(failed)), f"stored as failed twice: {failed}"
         assert not set(effects) & set(failed), f"both applied and failed: {set(effects) & set(failed)}"
         newest = {name: max(versions) for name, versions in _versions(effects).items()}
-        for event in self.delivered - set(effects) - set(failed):
-            stale = self.orders[event.type] != "any" and event.version <= newest.get((event.type, event.key), 0)
+        for event in self.delivered - self.discarded - set(effects) - set(failed):
+            is_versioned = self.orders[event.type] in ("latest", "next")
+            stale = is_versioned and event.version <= newest.get((event.type, event.key), 0)
             assert stale, f"{event} is lost"
+
+    def check_blocked(self, effects: Sequence[Delivery], blocked: Collection[Delivery]) -> None:
+        """Once the system is idle, an event is parked for its key only behind an unfinished event of that key."""
+        for key, events in self._by_key.items():
+            first = next((event for event in events if event not in effects and event not in self.discarded), None)
+            assert first not in blocked, f"{key}: {first} is parked, but no earlier event is unfinished"
 
     def check_all_done(self, effects: Sequence[Delivery]) -> None:
         """After the handlers are fixed and dead letters requeued, every applicable event is applied."""
         done = _versions(effects)
-        for (kind, key), received in _versions(sorted(self.delivered)).items():
+        for (kind, key), received in _versions(sorted(self.delivered - self.discarded)).items():
             versions = done.get((kind, key), [])
             if self.orders[kind] == "latest":
                 assert versions[-1:] == received[-1:], (

@@ -210,3 +210,17 @@ class SteppedWorker(Stepped):
         self._worker._held.claims.close()
         self._worker._engine.dispose()
         self._transport.close()
+
+
+class SteppedLaneWorker(SteppedWorker):
+    """A worker with `Order.KEY` handlers, which can also be suspended while it fetches."""
+
+    FETCH_POINTS = ("before read", "after read", "before claim", "after claim", "after pending_entries")
+
+    def __init__(self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer]) -> None:
+        super().__init__(settings.model_copy(update={"block_seconds": 0.001}), consumer)
+        for name in ("read", "claim", "pending_entries"):
+            _suspend_around(self._transport, name, self.reach)
+        sequencer = self._worker._fetcher._sequencer
+        assert sequencer is not None
+        _replace(sequencer.lanes._keepalive, "start", lambda: None)

@@ -11,6 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from tests.faults import sabotage
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.key_order_machine import KeyOrderMachine
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.restore_machine import RedisLoss, RestoreMachine
 from tests.proof.models.running import seeded_settings
@@ -43,7 +44,12 @@ def with_sandbox(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Call
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("machine", "steps"),
-    [(RelayMachine, 50), (ConsumerMachine, 50), pytest.param(RestoreMachine, 15, marks=pytest.mark.extended)],
+    [
+        (RelayMachine, 50),
+        (ConsumerMachine, 50),
+        (KeyOrderMachine, 50),
+        pytest.param(RestoreMachine, 15, marks=pytest.mark.extended),
+    ],
 )
 def test_system_matches_the_model(machine: Machine, steps: int, with_sandbox: Callable[[Machine], Machine]) -> None:
     run_state_machine_as_test(seed(1)(with_sandbox(machine)), settings=seeded_settings(2, steps))
