@@ -4,5 +4,6 @@
 - `slots`: each consumer's shared state and crash records.
 - `supervisor`, `forking`: start and replace worker processes.
 - `forwarding`: send their measurements to the process that serves metrics.
+- `hosted`: a worker inside an application's process.
 - `shutdown`: the drain deadline.
 """

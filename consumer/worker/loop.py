@@ -12,7 +12,7 @@ import secrets
 import socket
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Literal
 
@@ -59,6 +59,7 @@ class Worker:
         transport: The source of deliveries. Default: streams and queues at ``settings.redis_url``.
         engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
         observer: Receives the measurements of `outbox.telemetry`.
+        on_overdue: Called instead of exiting the process when a handler cannot be interrupted. It must stop the worker.
         note: Shared memory for the worker's state. `WorkerPool` sets this and the rest; applications omit them.
         wills: Crash records of previous workers, which are recovered first.
         suspects: Whether to lease events that may have crashed a process. One worker per consumer does.
@@ -66,6 +67,7 @@ class Worker:
 
     Attributes:
         pulses: The worker's heartbeat, for `outbox.telemetry.health`.
+        started: Set once the worker has validated its settings and tables, or found a server unavailable.
 
     Raises:
         SettingsError: A connection URL is invalid.
@@ -83,6 +85,7 @@ class Worker:
         wills: Sequence[CrashRecord] = (),
         suspects: bool = True,
         suspect_lock: threading.Lock | None = None,
+        on_overdue: Callable[[], None] | None = None,
     ) -> None:
         self._process_id = os.getpid()
         self._consumer = consumer
@@ -106,6 +109,7 @@ class Worker:
         self._state = note or WorkerState.private()
         self.pulses = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        self.started = threading.Event()
         self._stopping = Stop()
         self._closing, self._closed = threading.Lock(), False
         self._redis_unavailable = False  # Redis was unavailable in the last iteration
@@ -137,6 +141,7 @@ class Worker:
             limits,
             progress.handler_running,
             durable_commits=settings.durable_commits,
+            on_overdue=on_overdue,
         )
         self._state.begin(self._name)
         self._checkpointer = Checkpointer(
@@ -257,6 +262,7 @@ class Worker:
             self._subscription.remove_workers([self._name])
 
     def _failed(self, error: BaseException) -> None:
+        self.started.set()
         self._state.heartbeat.record_failure(outage_reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._subscription.usable = None
@@ -307,6 +313,7 @@ class Worker:
         if self._stopping.is_set():
             return Counter()
         self._maintenance.run_due()
+        self.started.set()
         self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged))
         self._crash_recovery.run_due()
         self._held.acknowledge()

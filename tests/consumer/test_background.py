@@ -1,0 +1,210 @@
+"""`BackgroundServices`: a relay and consumers inside an application's process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import psycopg
+import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+
+from consumer import Consumer, Envelope, Retry
+from consumer.background import BackgroundServices
+from consumer.processing import timeouts
+from consumer.settings import ConsumerSettings
+from outbox import Event, record
+from outbox.errors import DatabaseUnavailable, SchemaError, SettingsError
+from outbox.settings import RelaySettings
+from tests.support.probing import refusing_port
+from tests.support.waiting import eventually
+
+
+class Shop:
+    """A consumer whose handler writes a row and then waits for `gate`."""
+
+    def __init__(self, database_url: str, redis_url: str, prefix: str) -> None:
+        self.urls: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
+        self.consumer = Consumer("shop", topics=["orders"], retry=Retry(first_seconds=0.01))
+        self.entered, self.gate = threading.Event(), threading.Event()
+        self.consumer.on("placed", raw=True)(self.handle)
+        self.consumer.on("limited", raw=True, timeout_seconds=0.5)(self.handle)
+        self.query("CREATE TABLE sales AS SELECT gen_random_uuid() AS id LIMIT 0")
+
+    def handle(self, event: Envelope, connection: psycopg.Connection[Any]) -> None:
+        connection.execute("INSERT INTO sales VALUES (%s)", (event.id,))
+        self.entered.set()
+        self.gate.wait()
+
+    def services(self, **settings: Any) -> BackgroundServices:
+        fast = {"block_seconds": 0.02, "check_seconds": 0.02, "claim_seconds": 3600}
+        return BackgroundServices(self.consumer, settings=ConsumerSettings(**self.urls | fast | settings))
+
+    def order(self, kind: str = "placed") -> None:
+        with psycopg.connect(self.urls["database_url"]) as connection:
+            record(connection, Event(topic="orders", type=kind, key="1", payload={}))
+
+    def query(self, statement: Any) -> int:
+        with psycopg.connect(self.urls["database_url"]) as connection:
+            return connection.execute(statement).rowcount
+
+    def sales(self) -> int:
+        return self.query("SELECT FROM sales")
+
+
+@pytest.fixture
+def shop(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
+    made = Shop(database_url, redis_url, prefix)
+    yield made
+    made.gate.set()
+    eventually(lambda: not service_threads())
+
+
+def service_threads() -> list[str]:
+    return [thread.name for thread in threading.enumerate() if thread.name in ("relay", "consumer shop")]
+
+
+def actions(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [getattr(entry, "action", "") for entry in caplog.records]
+
+
+def test_fastapi_lifespan_applies_events_and_can_be_entered_again(shop: Shop) -> None:
+    services = shop.services()
+    shop.gate.set()
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+        async with services:
+            yield
+
+    app = FastAPI(lifespan=lifespan)
+    app.post("/orders")(lambda: shop.order())
+    for number in (1, 2):
+        with TestClient(app) as client:
+            client.post("/orders")
+            eventually(lambda: shop.sales() == number)  # noqa: B023 - called in this iteration
+            assert services.is_healthy
+        assert not services.is_healthy
+        assert service_threads() == []
+
+
+def test_signal_handlers_and_logging_are_unchanged(shop: Shop) -> None:
+    def configuration() -> list[object]:
+        loggers = [logging.getLogger(name) for name in ("", "outbox", "consumer")]
+        return [*map(signal.getsignal, (signal.SIGINT, signal.SIGTERM)), *((x.level, *x.handlers) for x in loggers)]
+
+    before = configuration()
+    with shop.services() as services:
+        assert configuration() == before
+        with pytest.raises(RuntimeError):
+            services.__enter__()
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"schema_name": "missing"}, SchemaError),
+        ({"database_url": f"postgresql://127.0.0.1:{refusing_port()}/db"}, DatabaseUnavailable),
+    ],
+    ids=["migration", "database"],
+)
+def test_startup_error_is_raised_on_entry(shop: Shop, settings: dict[str, Any], expected: type[Exception]) -> None:
+    with pytest.raises(expected), shop.services(**settings):
+        pytest.fail("entered")
+    assert service_threads() == []
+
+
+def test_error_in_a_workers_first_iteration_is_raised_on_entry(shop: Shop) -> None:
+    shop.gate.set()
+    shop.order()
+    with shop.services():
+        eventually(shop.sales)
+    settings = ConsumerSettings(**shop.urls, lanes={"orders": 4})
+    services = BackgroundServices(shop.consumer, settings=settings, relay_settings=RelaySettings(**shop.urls))
+    with pytest.raises(SettingsError, match="lane"), services:
+        pytest.fail("entered")
+    assert service_threads() == []
+
+
+def test_application_starts_while_redis_is_unavailable(shop: Shop) -> None:
+    with shop.services(redis_url=f"redis://127.0.0.1:{refusing_port()}") as services:
+        assert services.is_healthy
+
+
+def test_exit_waits_for_a_running_handler_without_blocking_the_loop(shop: Shop) -> None:
+    async def main() -> None:
+        async with shop.services():
+            shop.order()
+            await asyncio.to_thread(shop.entered.wait, 60)
+            asyncio.get_running_loop().call_later(0.1, shop.gate.set)
+
+    asyncio.run(main())
+    assert shop.sales() == 1
+
+
+def test_cancelled_entry_leaves_nothing_running(shop: Shop) -> None:
+    async def main() -> None:
+        entering = asyncio.create_task(shop.services().__aenter__())
+        await asyncio.sleep(0)
+        entering.cancel()
+        await asyncio.wait([entering])
+
+    asyncio.run(main())  # waits for the executor, and so for the start
+    eventually(lambda: not service_threads())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_handler_that_outlasts_the_drain_is_rolled_back_and_released(
+    shop: Shop, caplog: pytest.LogCaptureFixture, concurrency: int
+) -> None:
+    with shop.services(drain_seconds=0.05, concurrency=concurrency):
+        shop.order()
+        assert shop.entered.wait(60)
+    assert "drain_expired" in actions(caplog)
+    shop.gate.set()
+    eventually(lambda: not service_threads())
+    assert shop.sales() == 0
+    with shop.services():  # the claim lasts an hour, so only a released delivery can run
+        eventually(lambda: shop.sales() == 1)
+
+
+def test_later_fatal_error_is_logged_fails_health_and_is_raised_on_exit(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(psycopg.errors.UndefinedTable), shop.services() as services:
+        shop.query("ALTER TABLE outbox_batch RENAME TO renamed")
+        shop.order()
+        eventually(lambda: "background_failed" in actions(caplog))
+        assert not services.is_healthy
+        assert isinstance(services.error, psycopg.errors.UndefinedTable)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_uninterruptible_handler_suspends_its_consumer_instead_of_exiting(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, concurrency: int
+) -> None:
+    monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.0)
+    with shop.services(concurrency=concurrency) as services:
+        shop.order("limited")
+        eventually(lambda: not services.is_healthy)
+        assert shop.query("SELECT FROM message_failures WHERE error_class LIKE '%HandlerTimeout'") == 1
+        shop.gate.set()
+        eventually(lambda: shop.sales() == 1 and services.is_healthy)
+
+
+def test_invalid_arguments_are_refused() -> None:
+    wallet = Consumer("wallet", topics=["a"])
+    with pytest.raises(SettingsError):
+        BackgroundServices(wallet, wallet)
+    with pytest.raises(SettingsError):
+        BackgroundServices(relay=False)
+    with pytest.raises(TypeError):
+        BackgroundServices([wallet])  # type: ignore[arg-type]
