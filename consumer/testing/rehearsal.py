@@ -6,13 +6,14 @@ import random
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.invocation import check_thread
+from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner
@@ -32,6 +33,8 @@ _SEEDS = 2**32
 class Rehearsal:
     """Runs a consumer with an in-memory ledger that persists across `deliver` calls.
 
+    The consumer's lifespan runs around each call, or once if the rehearsal is used as a context manager.
+
     Args:
         consumer: The handlers to run.
         session: A factory called for each transaction; it may return the same object each time. If it returns a
@@ -47,6 +50,14 @@ class Rehearsal:
         self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._receipts = 0
+        self._lifespan = LifespanUser(consumer)
+
+    def __enter__(self) -> Self:
+        self._lifespan.acquire()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._lifespan.release()
 
     def deliver(
         self, *events: Event, times: int = 2, shuffled: bool = True, seed: int | None = None, strict: bool = True
@@ -71,12 +82,13 @@ class Rehearsal:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, dice)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
-        self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
-        while left:
-            size = dice.randint(1, len(left)) if shuffled else len(left)
-            self._process(left[:size])
-            left = left[size:]
-            self._run_waiting([], tried)
+        with LifespanUser(self._consumer):
+            self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
+            while left:
+                size = dice.randint(1, len(left)) if shuffled else len(left)
+                self._process(left[:size])
+                left = left[size:]
+                self._run_waiting([], tried)
         for wait in self._ledger.retries.scheduled.values():
             assert wait.event is not None
             is_postponed = wait.error_class == POSTPONED

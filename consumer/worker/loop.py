@@ -20,6 +20,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.processing.invocation import close_thread
+from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
@@ -90,6 +91,7 @@ class Worker:
         self._process_id = os.getpid()
         self._consumer = consumer
         self._settings = settings
+        self._lifespan = LifespanUser(consumer)
         self._transport: Transport = transport or Router.from_url(
             settings.redis_url.get_secret_value(),
             prefix=settings.key_prefix,
@@ -167,7 +169,7 @@ class Worker:
         Raises:
             SchemaError: The tables are missing or at another revision.
             SettingsError: A lane count differs from the relay's, the engine uses autocommit, or a pooler is in
-                statement mode or shares prepared statements between clients.
+                statement mode or shares prepared statements between clients; or the consumer's lifespan failed.
         """
         self._refuse_fork()
         self._state.heartbeat.start()
@@ -247,6 +249,7 @@ class Worker:
         self._fetcher.close()
         with self._closing:  # wait for a concurrent hand_back_unstarted
             self._closed = True
+        self._lifespan.release()
         self._transport.close()
         close_thread()
         if self._own_engine:
@@ -293,6 +296,7 @@ class Worker:
             SchemaError, SettingsError: See `run`.
         """
         self._refuse_fork()
+        self._lifespan.acquire()
         try:
             self._redis_unavailable = False
             return self._iterate()
