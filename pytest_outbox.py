@@ -20,7 +20,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
 import pytest
 
 if TYPE_CHECKING:
+    import psycopg
     import sqlalchemy
 
     from consumer import Consumer
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from outbox.testing import CapturedEvents
 
     _Server = TypeVar("_Server", bound=EmbeddedServer)
+    _Connect = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
 
 _T = TypeVar("_T")
 _USED = pytest.StashKey[dict[str, str]]()  # "postgres" or "redis" -> product, version and origin
@@ -199,14 +201,19 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
 
 
 @contextmanager
-def new_database(server_url: str, *, template: str = "template0") -> Iterator[str]:
-    """Create a temporary database and yield its URL."""
+def new_database(server_url: str, *, template: str = "template0", connect: _Connect | None = None) -> Iterator[str]:
+    """Create a temporary database and yield its URL.
+
+    Args:
+        connect: Provides an autocommit connection to the server. By default, each statement opens a new one.
+    """
     import psycopg
     from psycopg import sql
 
+    connect = connect or partial(psycopg.connect, server_url, autocommit=True)
     name = f"test_{secrets.token_hex(6)}"
     statement: LiteralString = "CREATE DATABASE {} TEMPLATE {}"
-    with psycopg.connect(server_url, autocommit=True) as connection:
+    with connect() as connection:
         # Copying files takes 40% less CPU time than the default strategy, but its checkpoints are slow with fsync.
         if connection.info.server_version >= 150_000 and connection.execute("SHOW fsync").fetchone() == ("off",):
             statement += " STRATEGY FILE_COPY"
@@ -222,7 +229,7 @@ def new_database(server_url: str, *, template: str = "template0") -> Iterator[st
     try:
         yield _with_database(server_url, name)
     finally:
-        with psycopg.connect(server_url, autocommit=True) as connection:
+        with connect() as connection:
             connection.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 

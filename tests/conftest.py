@@ -8,9 +8,10 @@ from __future__ import annotations
 import gc
 import logging
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
+import psycopg
 import pytest
 
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
@@ -48,6 +49,53 @@ def postgres_url(outbox_postgres_url: str) -> str:
 @pytest.fixture(scope="session")
 def redis_url(outbox_redis_url: str) -> str:
     return outbox_redis_url
+
+
+@pytest.fixture(scope="session")
+def _admin_connection(postgres_url: str) -> Iterator[Callable[[], AbstractContextManager[psycopg.Connection[Any]]]]:
+    """Provides one connection for creating and dropping databases, which saves two server processes per test."""
+    connection = psycopg.connect(postgres_url, autocommit=True)
+
+    def connect() -> AbstractContextManager[psycopg.Connection[Any]]:
+        nonlocal connection
+        if (
+            connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
+        ):  # broken, or a timeout interrupted it
+            connection.close()
+            connection = psycopg.connect(postgres_url, autocommit=True)
+        return nullcontext(connection)
+
+    yield connect
+    connection.close()
+
+
+@pytest.fixture(scope="session")
+def partitioned_template(postgres_url: str, _outbox_template: str) -> Iterator[str]:
+    """A template with the partitions that a relay and a worker create at startup. Cloning them is much cheaper."""
+    from consumer.ledger import Ledger
+    from consumer.settings import ConsumerSettings
+    from outbox.settings import RelaySettings
+    from outbox.store import Store
+
+    relay, worker = RelaySettings.model_construct(), ConsumerSettings.model_construct()  # the defaults
+    with new_database(postgres_url, template=_outbox_template) as url:
+        with psycopg.connect(url, autocommit=True) as connection:
+            Store().partitions.create(connection, relay.partition_rows, relay.partitions_ahead)
+            Ledger("any").partitions.create(connection, worker.ledger_partition_days, worker.ledger_partitions_ahead)
+            name = connection.info.dbname
+        yield name
+
+
+@pytest.fixture
+def database_template(_outbox_template: str) -> str:
+    """The template of `database_url`. Directories whose tests start relays and workers use `partitioned_template`."""
+    return _outbox_template
+
+
+@pytest.fixture
+def outbox_database_url(postgres_url: str, database_template: str, _admin_connection: Any) -> Iterator[str]:
+    with new_database(postgres_url, template=database_template, connect=_admin_connection) as url:
+        yield url
 
 
 @pytest.fixture

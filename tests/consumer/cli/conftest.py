@@ -30,3 +30,8 @@ def worker(jobs: JobCommands) -> Worker:
     created = jobs.worker(mailer())
     created.run_once()
     return created
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template

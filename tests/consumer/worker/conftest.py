@@ -36,3 +36,8 @@ def scenes(database_url, redis_url, prefix, new_database_url):
 @pytest.fixture
 def scene(scenes):
     return scenes()
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template

@@ -11,3 +11,8 @@ from tests.support.relay_harness import RelayHarness
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, redis_url, prefix) as instance:
         yield instance
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
