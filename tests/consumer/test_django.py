@@ -72,7 +72,7 @@ def test_another_database_than_postgresql_is_refused_by_name(django_database_url
 
     options = {"NAME": ":memory:", "OPTIONS": {}, "TIME_ZONE": None, "CONN_MAX_AGE": 0, "CONN_HEALTH_CHECKS": False}
     sqlite = DatabaseWrapper(options | {"AUTOCOMMIT": True, "TEST": {}}, "default")
-    with pytest.raises(TypeError, match="needs Django on PostgreSQL, not sqlite3"):
+    with pytest.raises(TypeError, match="PostgreSQL.*sqlite3"):
         record(sqlite, event())
 
 

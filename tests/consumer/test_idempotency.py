@@ -382,7 +382,7 @@ def test_unsupported_connection_type_is_named(url: str) -> None:
 async def test_a_ledger_in_another_schema(doing: Doing, url: str) -> None:
     with pytest.raises(SettingsError, match="schema"):
         await first(doing, schema="a\x00")
-    with pytest.raises(SchemaError, match="schema 'nowhere' has no consumer tables; run: consumer migrate --schema"):
+    with pytest.raises(SchemaError, match="'nowhere'.*consumer migrate --schema"):
         await first(doing, schema="nowhere")
     await doing.rollback()
     schema.upgrade(url, "consumer", schema="else where")

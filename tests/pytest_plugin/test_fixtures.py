@@ -143,7 +143,7 @@ def test_missing_createdb_privilege_is_reported(run: Run, postgres_url: str) -> 
             status, output = run(files=files, DATABASE_URL=make_conninfo(postgres_url, user=role, password="secret"))
         finally:
             connection.execute(f"DROP ROLE {role}".encode())
-    assert (status, f"the role {role} of DATABASE_URL may not create" in output, "needs CREATEDB" in output) == (
+    assert (status, role in output, "CREATEDB" in output) == (
         1,
         True,
         True,

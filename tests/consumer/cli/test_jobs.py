@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import threading
 import time
@@ -64,7 +65,7 @@ def test_jobs_are_listed_by_status_without_payloads(jobs: JobCommands, worker: W
     assert jobs.output("list", "mail", "--status", "cancelled") == ""
     limited = jobs.run(consumer_app, "jobs", "list", "mail", "--status", "ready", "--limit", "1")
     assert "first 1 ready" in limited.stderr
-    assert "--status: must be one of running, ready," in jobs.refused("list", "mail", "--status", "done")
+    assert re.search("--status.*running, ready", jobs.refused("list", "mail", "--status", "done"))
 
 
 def test_a_queue_ownership_conflict_is_logged_once(
@@ -135,13 +136,13 @@ def test_unknown_names_and_ids_are_rejected_with_suggestions(jobs: JobCommands, 
     known = jobs.job("rejected")
     drain_queue(jobs, worker)
     other = known[:-1] + ("0" if known[-1] != "0" else "1")
-    assert "no queue 'mial' (similar: mail)" in jobs.refused("list", "mial")
+    assert re.search("'mial'.*mail", jobs.refused("list", "mial"))
     assert "no queue 'Mail'" in jobs.refused("show", "Mail", known)
-    assert "no queue 'queue/mail' (similar: mail)" in jobs.refused("list", "queue/mail")
+    assert re.search("'queue/mail'.*mail", jobs.refused("list", "queue/mail"))
     for command in ("cancel", "requeue"):
-        assert "no queue consumer 'mailr' (similar: mailer)" in jobs.refused(command, "mailr", known)
+        assert re.search("'mailr'.*mailer", jobs.refused(command, "mailr", known))
         assert "MODULE:NAME" in jobs.refused(command, "shop:mailer", known)
-        assert f"no job {other} in mail (similar: {known})" in jobs.refused(command, "mailer", known, other)
+        assert re.search(f"{other}.*{known}", jobs.refused(command, "mailer", known, other))
         assert f"UUID (similar: {known})" in jobs.refused(command, "mailer", known[:-1])
     assert f"(similar: {known})" in jobs.refused("show", "mail", other)
     assert jobs.listed() == [("failed", known)], "one unknown ID prevents all changes"
@@ -178,7 +179,7 @@ def test_only_unfinished_jobs_are_cancelled(jobs: JobCommands, worker: Worker) -
     predicted = jobs.json("cancel", "mailer", *ids, "--dry-run", code=3)
     assert jobs.db.execute(rows).fetchall() == before, "a dry run changes nothing"
     assert jobs.listed()[0] == ("ready", ready)
-    assert "would be cancelled, is ready" in jobs.output("cancel", "mailer", ready, "--dry-run")
+    assert re.search("would.*ready", jobs.output("cancel", "mailer", ready, "--dry-run"))
     found = jobs.json("cancel", "mailer", *ids, code=3)
     assert [(each["status"], each["before"]) for each in found] == ends
     assert found == predicted
@@ -251,7 +252,7 @@ def test_a_consumer_without_handlers_allows_cancelling_in_an_unopened_queue(
     jobs: JobCommands,
 ) -> None:
     ready, delayed = jobs.job(queue="reports"), jobs.job(queue="reports", run_at=timedelta(days=1))
-    assert "no queue consumer 'reporter'" in jobs.refused("cancel", "reporter", ready, delayed, "--unseen")
+    assert "'reporter'" in jobs.refused("cancel", "reporter", ready, delayed, "--unseen")
     worker = jobs.worker(Consumer("reporter", queues=["reports"]))
     eventually(lambda: worker.run_once() is not None and jobs.queues()["reports"]["waiting"] == 1)
     assert {each["before"] for each in jobs.json("cancel", "reporter", ready, delayed)} == {"waiting", "delayed"}

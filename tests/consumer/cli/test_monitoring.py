@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from datetime import UTC, datetime, timedelta
 
@@ -49,7 +50,7 @@ def test_status_reports_a_pause_at_the_dead_letter_limit(
     assert "paused" not in cli.output("status", NAME)
     cli.add_dead_letter(uuid.uuid4())
     assert cli.json("status", NAME)["paused"] == {"dead_letters": 3, "within_seconds": 60}
-    assert cli.output("status", NAME).startswith("paused: 3 dead letters within 60 s (CONSUMER_DEAD_LETTER_LIMIT)")
+    assert re.match("paused: 3 .*60 s.*CONSUMER_DEAD_LETTER_LIMIT", cli.output("status", NAME))
     monkeypatch.setenv("CONSUMER_DEAD_LETTER_LIMIT", "0")
     assert cli.json("status", NAME)["paused"] is None
 

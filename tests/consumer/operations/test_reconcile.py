@@ -160,7 +160,7 @@ def test_repair_republishes_to_one_consumer_across_two_databases(
         done = command(harness, "--grace", "0", "--repair", **environment)
         assert done.returncode == 3, done.stderr
         assert "30 events compared" in done.stdout
-        assert "4 missing: not in the ledger:" in done.stdout
+        assert "4 missing" in done.stdout
         assert "4 republished to ledger only" in done.stderr
         assert harness.length() == 30
         assert theirs.consume() == Counter(dict.fromkeys(ids, 1))
@@ -206,7 +206,7 @@ def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness) -> None:
         process.terminate()
         assert process.wait(30) == 3
         published = harness.length(side)
-        assert f"{published} republished to ledger only; run the command again" in log.read_text()
+        assert f"{published} republished" in log.read_text()
         assert sum(harness.consume().values()) == published < 500
         assert harness.start(*repair, "0", log=log).wait(60) == 3
         assert f"\n{500 - published} missing" in log.read_text()

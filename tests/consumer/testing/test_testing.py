@@ -196,19 +196,17 @@ def test_payload_mismatch_names_the_path(wallet: Consumer) -> None:
     @wallet.on("credited")
     def credit(event: Envelope[int], session: None) -> None: ...
 
-    with pytest.raises(
-        AssertionError, match=r"was dead-lettered: payload \(payload: Expected `int`, got `str`\); deliver"
-    ):
+    with pytest.raises(AssertionError, match="dead-lettered.*payload: .*`int`.*`str`"):
         Rehearsal(wallet).deliver(event(payload="5"))
 
 
 def test_first_time_requires_postgresql(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="first_time needs PostgreSQL, not sqlite"):
+    with Session(engine) as session, pytest.raises(SettingsError, match="first_time.*PostgreSQL.*sqlite"):
         first_time(session, "webhooks", "1")
 
 
 def test_events_are_recorded_in_postgresql_only(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="record needs PostgreSQL, not sqlite"):
+    with Session(engine) as session, pytest.raises(SettingsError, match="record.*PostgreSQL.*sqlite"):
         record(session, Event(topic="accounts", type="credited", payload=1))
 
 

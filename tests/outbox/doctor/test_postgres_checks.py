@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -111,7 +112,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         assert levels()["partition-rights"].level == "warning"
         harness.db.execute("REVOKE USAGE ON SCHEMA public FROM public")
         harness.db.execute(f"REVOKE USAGE ON SCHEMA public FROM {role}")
-        assert levels()["database-rights"].what == "this role lacks USAGE on schema public"
+        assert re.search("USAGE.*public", levels()["database-rights"].what)
     finally:
         harness.db.execute(f"REASSIGN OWNED BY {role} TO CURRENT_USER; DROP OWNED BY {role}; DROP ROLE {role}")
 

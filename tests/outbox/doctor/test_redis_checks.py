@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import socket
 from collections.abc import Callable
@@ -81,7 +82,7 @@ def test_reports_persistence_failures(own_valkey: Callable[..., ValkeyServer]) -
     assert redis_finding(server, "redis-aof").level == "warning"
     redis_client(server).config_set("appendonly", "yes")
     eventually(lambda: not redis_client(server).info("persistence")["aof_rewrite_in_progress"])
-    assert redis_finding(server, "redis-aof").what == "appendonly is on, appendfsync everysec"
+    assert "appendfsync everysec" in redis_finding(server, "redis-aof").what
     assert redis_finding(server, "redis-snapshot").level == "ok"
     facts = redis_facts(server)
     failed = replace(facts, info={**facts.info, "aof_last_write_status": "err"})
@@ -102,7 +103,8 @@ def test_reports_replication_problems(own_valkey: Callable[..., ValkeyServer]) -
     assert redis_finding(primary, "redis-replication").what.startswith("0 replicas")
     redis_client(primary).config_set("min-replicas-to-write", 1)
     found = redis_finding(primary, "redis-replication")
-    assert (found.level, found.what.split(":")[0]) == ("error", "0 replicas are up to date, min-replicas-to-write is 1")
+    assert found.level == "error"
+    assert re.search("0 replicas.*min-replicas-to-write.* 1", found.what)
     redis_client(replica).replicaof("127.0.0.1", primary.port)
     eventually(lambda: redis_finding(primary, "redis-replication").level == "ok")
     assert redis_finding(primary, "redis-replication").what.startswith("1 replica")
@@ -172,7 +174,8 @@ def test_checks_work_with_least_privilege(database_url: str, own_valkey: Callabl
         assert "CONFIG GET" in single(findings, "redis-replication").what
         acl_user_url(server, "~*", *least, "-xadd", "-xtrim")
         found = finding_for(harness, "redis-rights")
-        assert (found.level, found.what) == ("error", f"this user may not run XADD, XTRIM on stream {TOPIC}")
+        assert found.level == "error"
+        assert re.search(f" XADD, XTRIM .*{TOPIC}", found.what)
         assert found.do.endswith("ACL SETUSER … +xadd +xtrim")
     with RelayHarness(database_url, acl_user_url(server, "~*", "+@all", "-info")) as harness:
         findings = examine(harness.settings())

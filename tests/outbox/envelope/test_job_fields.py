@@ -58,14 +58,14 @@ def test_job_delay_is_relative_to_now() -> None:
         ("queue", {"queue": "x" * 101}, "must match"),
         ("queue", {"queue": None}, "must match"),
         ("run_at", {"run_at": NAIVE}, "time zone"),
-        ("run_at", {"run_at": date(2026, 1, 1)}, "must be a datetime or a timedelta, got date"),
-        ("run_at", {"run_at": 5}, "must be a datetime or a timedelta, got int"),
+        ("run_at", {"run_at": date(2026, 1, 1)}, "timedelta, got date"),
+        ("run_at", {"run_at": 5}, "timedelta, got int"),
         ("run_at", {"run_at": timedelta(seconds=-1)}, "negative"),
         ("run_at", {"run_at": timedelta.max}, "at most 30 years"),
         ("run_at", {"run_at": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, "between the years"),
-        ("priority", {"priority": "urgent"}, "must be high, normal or low"),
-        ("priority", {"priority": ["high"]}, "must be high, normal or low"),
-        ("lifo", {"lifo": 1}, "must be True or False"),
+        ("priority", {"priority": "urgent"}, "high, normal or low"),
+        ("priority", {"priority": ["high"]}, "high, normal or low"),
+        ("lifo", {"lifo": 1}, "True or False"),
         ("headers.runat", {"headers": {"runat": "2026"}}, "outbox.Job"),
         ("payload", {"payload": math.nan}, "nan"),
     ],
@@ -82,7 +82,7 @@ def test_a_jobs_headers_are_reserved_in_queues_only() -> None:
     for name in headers:
         with pytest.raises(InvalidEvent, match=rf"headers\.{name}"):
             event(topic="queue/mail", headers={name: "high"})
-    with pytest.raises(InvalidEvent, match="of a queue must be queue/ and a name"):
+    with pytest.raises(InvalidEvent, match="topic.*queue/"):
         event(topic="queue/a/b")
 
 

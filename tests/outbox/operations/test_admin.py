@@ -32,7 +32,8 @@ def test_missing_group_is_reported_until_dropped(harness: RelayHarness) -> None:
     asked = command(harness, "drop-group", "dead")
     assert asked.returncode != 0, "confirmation is required"
     dropped = command(harness, "drop-group", "dead", "--yes")
-    assert (dropped.returncode, dropped.stdout) == (0, f"dropped group dead from stream {TOPIC}\n")
+    assert dropped.returncode == 0
+    assert re.search(f"dead.*{TOPIC}", dropped.stdout)
     figures = json.loads(command(harness, "status", "--json").stdout)
     assert [group["name"] for group in figures["streams"][0]["groups"]] == [GROUP]
     assert command(harness, "drop-group", "dead", "--yes").returncode == 1

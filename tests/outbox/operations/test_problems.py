@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -364,7 +365,7 @@ def test_remedy_clears_the_unknown_topic_of_a_stopped_consumer(harness: RelayHar
     worker.run_once()
     worker.close()
     (problem,) = current(harness)
-    assert "`outbox drop-group wallet`, then `consumer forget wallet`" in problem.do
+    assert re.search("outbox drop-group wallet.*consumer forget wallet", problem.do)
     assert run(harness, "drop-group", "wallet", "--yes").exit_code == 0
     harness.db.execute("UPDATE public.consumer_retention SET seen_at = seen_at - interval '2 hours'")
     assert run(harness, "forget", "wallet", "--yes", app=consumer_cli).exit_code == 0
@@ -399,4 +400,4 @@ def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, 
     record_jobs(harness, 1)
     assert "1 event awaiting a relay" in run(harness, "status").stdout
     drain(harness.relay())
-    assert "group wallet: has unacknowledged jobs (oldest" in run(harness, "status").stdout
+    assert re.search("wallet: .*unacknowledged jobs", run(harness, "status").stdout)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import threading
-import time
 import uuid
 from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from itertools import combinations_with_replacement
+from types import SimpleNamespace
 
 import pytest
 
@@ -249,15 +249,16 @@ def test_respects_the_rate_limit(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness) -> None:
+def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, stopping = SimpleNamespace(monotonic=lambda: 0.0), RecordedWaits()
+    monkeypatch.setattr("outbox.operations.replay.time", clock)
     harness.write(1000)
     harness.write(1000)
     drain(harness.relay())
     with opened(harness.settings()) as (store, connection, transport):
-        steps = replay(store, connection, transport, harness.settings(), Selection())
+        steps = replay(store, connection, transport, harness.settings(), Selection(), stopping=stopping)
         next(steps)
-        time.sleep(1)  # longer than the remaining replay would take
-        begun = time.monotonic()
+        clock.monotonic = lambda: 3600.0  # longer than the remaining replay would take
         events = [step.events for step in steps]
     assert events[-1] == 2000
-    assert time.monotonic() - begun > 1000 / EVENTS_PER_SECOND - 0.05, "two pauses between three steps"
+    assert stopping.delays[-1] == pytest.approx(1000 / EVENTS_PER_SECOND), "two pauses between three steps"

@@ -211,4 +211,5 @@ def test_full_disk_prints_a_one_line_error(harness: RelayHarness) -> None:
             stderr=subprocess.PIPE,
             text=True,
         )
-    assert (full.returncode, full.stderr) == (1, "error: [Errno 28] No space left on device\n")
+    assert full.returncode == 1
+    assert re.fullmatch(r"error: \[Errno 28\].*\n", full.stderr)

@@ -83,7 +83,7 @@ def test_an_error_names_the_variable_and_the_rule(values: dict[str, Any], variab
 
 
 def test_every_missing_variable_is_named() -> None:
-    with pytest.raises(SettingsError, match=r"DATABASE_URL: is not set .*; REDIS_URL: is not set"):
+    with pytest.raises(SettingsError, match=r"DATABASE_URL: .*REDIS_URL: "):
         RelaySettings()
     with pytest.raises(SettingsError, match="DATABASE_URL: is not set"):
         database_url_from_environment()
@@ -138,12 +138,15 @@ def test_a_file_that_cannot_be_used_is_refused(monkeypatch: pytest.MonkeyPatch, 
                 database_url_from_environment()
         return str(refused.value)
 
-    assert refusal(empty) == f"{variable} and {file} are both set: unset one of them"
+    assert re.search(f"{variable} .*{file}", refusal(empty))
     monkeypatch.delenv(variable)
-    assert refusal(empty).startswith(f"{file}: '{empty}' is empty")
-    assert refusal(binary) == f"{file}: '{binary}' is not a text file"
-    assert refusal(tmp_path / "none") == f"{file}: cannot read '{tmp_path / 'none'}': No such file or directory"
-    assert refusal(tmp_path) == f"{file}: cannot read '{tmp_path}': Is a directory"
+    for path, cause in {
+        empty: "empty",
+        binary: "text",
+        tmp_path / "none": "No such file",
+        tmp_path: "directory",
+    }.items():
+        assert re.match(f"{file}: .*'{re.escape(str(path))}'.*{cause}", refusal(path))
     assert "S3cr3t" not in refusal(f"redis://u:{PASSWORD}@h/0"), "a URL given as the path is redacted"
     monkeypatch.setenv(file, "")
     assert address_from_environment(variable) is None

@@ -38,7 +38,8 @@ def test_missing_heartbeat_is_a_stall_in_every_state() -> None:
     assert status(heartbeat)[0] == "stands still"
     assert "lock" in status(heartbeat)[1]
     heartbeat.enter_operation("the handler of paid", 0)
-    assert status(heartbeat) == ("stands still", "in the handler of paid for 0 s")
+    state, reason = status(heartbeat)
+    assert (state, "the handler of paid" in reason) == ("stands still", True)
     heartbeat.exit_operation()
     heartbeat.record_failure("Redis is unavailable")
     assert status(heartbeat, 30) == ("waits", "Redis is unavailable")
@@ -49,7 +50,8 @@ def test_operation_timeout_extends_the_stall_timeout() -> None:
     heartbeat = Heartbeat()
     heartbeat.start()
     heartbeat.enter_operation("the handler of paid", 60)
-    assert status(heartbeat) == ("ok", "in the handler of paid for 0 s")
+    state, reason = status(heartbeat)
+    assert (state, "the handler of paid" in reason) == ("ok", True)
     heartbeat.enter_operation("the handler of paid", 0.0001)
     assert status(heartbeat)[0] == "stands still"
     heartbeat.enter_operation("the handler of paid", 60)

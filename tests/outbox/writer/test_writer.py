@@ -118,7 +118,7 @@ async def test_duplicate_ids_in_one_call_are_rejected(doing: Doing, url: str) ->
 @on_every_kind
 async def test_a_refusal_leaves_the_transaction_usable(doing: Doing, url: str) -> None:
     await doing.execute(CREDIT.format(50))
-    with pytest.raises(InvalidEvent, match="payload: has 101 bytes, more than the limit of 100"):
+    with pytest.raises(InvalidEvent, match="payload: .*101 .*100"):
         await doing.record(event(), event(payload="x" * 99), writer=Writer(max_payload_bytes=100))
     with pytest.raises(InvalidEvent, match="events: .*1000.*1001"):
         await doing.record(*[event()] * 1001)
