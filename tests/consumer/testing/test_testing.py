@@ -1,58 +1,32 @@
-"""Deliveries, sessions and failures in `consumer.testing`. test_rehearsal.py compares it with the worker."""
+"""Deliveries, failures and jobs in `consumer.testing`. test_rehearsal.py compares it with the worker."""
 
 from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Execute, Order, Reject, Retry, first_time
+from consumer import Consumer, Envelope, Order, Reject, Retry
 from consumer.testing import Rehearsal, envelope
-from outbox import Event, Job, NoTransaction, SettingsError, record, record_async
-from outbox.errors import HandlerMisuse, HandlerTimeout, PayloadMismatch
-from outbox.postgres.drivers import refuse_autocommit
-
-
-def event(type: str = "credited", payload: Any = 0, key: str | None = "a", version: int | None = None) -> Event:
-    return Event(topic="wallets", type=type, key=key, version=version, payload=payload)
+from outbox import Event, Job, record, record_async
+from outbox.errors import HandlerTimeout, PayloadMismatch
+from tests.support.rehearsals import effects, event
+from tests.support.rehearsals import engine as engine
+from tests.support.rehearsals import wallet as wallet
 
 
 @dataclass
 class Price:
     price: Decimal
-
-
-@pytest.fixture
-def wallet() -> Consumer:
-    return Consumer("wallet", topics=["wallets"], retry=Retry(attempts=3))
-
-
-@pytest.fixture
-def engine() -> Iterator[sa.Engine]:
-    engine = sa.create_engine("sqlite://")
-    with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE effect (key text, n integer)")
-    yield engine
-    engine.dispose()
-
-
-def effects(engine: sa.Engine) -> list[tuple[str, int]]:
-    with engine.connect() as connection:
-        return [tuple(row) for row in connection.exec_driver_sql("SELECT key, n FROM effect ORDER BY key, n")]  # type: ignore[misc]
-
-
-def add(session: Session, event: Any) -> None:
-    session.execute(sa.text("INSERT INTO effect VALUES (:key, :n)"), {"key": event.key, "n": event.payload})
 
 
 # --- deliveries ----------------------------------------------------------------------------------------------------
@@ -200,114 +174,6 @@ def test_payload_mismatch_names_the_path(wallet: Consumer) -> None:
         Rehearsal(wallet).deliver(event(payload="5"))
 
 
-def test_first_time_requires_postgresql(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="first_time.*PostgreSQL.*sqlite"):
-        first_time(session, "webhooks", "1")
-
-
-def test_events_are_recorded_in_postgresql_only(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="record.*PostgreSQL.*sqlite"):
-        record(session, Event(topic="accounts", type="credited", payload=1))
-
-
-# --- sessions ------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("kind", ["new", "same", "scoped"])
-def test_only_the_failed_handler_is_rolled_back(wallet: Consumer, engine: sa.Engine, kind: str) -> None:
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        with session.begin_nested():
-            add(session, event)
-        record(session, Event(topic="receipts", type="receipt", payload=event.payload))
-        if event.payload % 3 == 0:
-            raise ValueError
-
-    same = Session(engine)
-    factory: dict[str, Callable[[], Any]] = {
-        "new": lambda: Session(engine), "same": lambda: same, "scoped": lambda: scoped_session(sessionmaker(engine)),
-    }  # fmt: skip
-    result = Rehearsal(wallet, factory[kind]).deliver(*(event(payload=n) for n in range(9)), strict=False)
-    wanted = [1, 2, 4, 5, 7, 8]
-    assert effects(engine) == [("a", n) for n in wanted]
-    assert sorted(e.payload for e in result.recorded) == wanted, "its recorded events must be rolled back too"
-    same.close()
-
-
-def test_recorded_events_can_be_delivered_to_another_consumer(wallet: Consumer, engine: sa.Engine) -> None:
-    at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=3)))
-
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        record(
-            session,
-            Event(topic="mails", type="receipt", key="a", version=7, payload={"n": Decimal("0.10")}, time=at,
-                  source="wallet", headers={"traceparent": "00-1"}),
-            Event(topic="mails", type="raw", payload=b"\x00\xff", content_type="image/png"),
-        )  # fmt: skip
-
-    mails, seen = Consumer("mails", topics=["mails"]), []
-    mails.on("receipt")(lambda event, session: seen.append(event))
-    mails.on("raw")(lambda event, session: seen.append(event))
-    result = Rehearsal(wallet, lambda: Session(engine)).deliver(event())
-    assert len(result.recorded) == 2
-    assert Rehearsal(mails).deliver(*result.recorded, shuffled=False).outcomes == {"applied": 2}
-    raw, receipt = sorted(seen, key=lambda envelope: envelope.type)
-    assert (raw.payload, raw.content_type) == (b"\x00\xff", "image/png")
-    assert (receipt.payload, receipt.key, receipt.version, receipt.time) == ({"n": "0.10"}, "a", 7, at)
-    assert (receipt.source, receipt.headers) == ("wallet", {"traceparent": "00-1"})
-
-
-def test_sqlite_legacy_transaction_control_is_not_autocommit() -> None:
-    refuse_autocommit(SimpleNamespace(autocommit=-1))  # sqlite3.LEGACY_TRANSACTION_CONTROL
-    with pytest.raises(NoTransaction):
-        refuse_autocommit(SimpleNamespace(autocommit=True))
-
-
-def test_no_listener_remains_on_the_user_connection(wallet: Consumer, engine: sa.Engine) -> None:
-    wallet.on("credited")(lambda event, session: record(session, Event(topic="x", type="x", payload=1)))
-    with engine.connect() as connection:
-        rehearsal = Rehearsal(wallet, lambda: Session(connection))
-        assert len(rehearsal.deliver(event()).recorded) == 1
-        assert len(rehearsal.deliver(event()).recorded) == 1
-
-
-def test_commit_statement_is_refused(wallet: Consumer, engine: sa.Engine) -> None:
-    @wallet.on("sneaky")
-    def misusing_handler(event: Any, session: Session) -> None:
-        session.connection().exec_driver_sql("COMMIT")
-
-    with pytest.raises(HandlerMisuse):
-        Rehearsal(wallet, lambda: Session(engine)).deliver(event("sneaky"))
-
-
-@pytest.mark.parametrize("target", ["session", "connection"])
-def test_commit_is_deferred_until_the_handler_returns(target: str, wallet: Consumer, engine: sa.Engine) -> None:
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        add(session, event)
-        (session if target == "session" else session.connection()).commit()
-        if event.key == "b":
-            raise Reject("after commit()")
-
-    result = Rehearsal(wallet, lambda: Session(engine)).deliver(event(), event(key="b"), strict=False)
-    assert result.outcomes == {"applied": 1, "dead": 1}
-    assert effects(engine) == [("a", 0)]
-
-
-@pytest.mark.parametrize("method", ["rollback", "close"])
-def test_rollback_or_close_fails_the_event(method: str, wallet: Consumer, engine: sa.Engine) -> None:
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        add(session, event)
-        getattr(session, method)()
-        add(session, event)
-
-    with pytest.raises(HandlerMisuse):
-        Rehearsal(wallet, lambda: Session(engine)).deliver(event())
-    assert effects(engine) == []
-
-
 def test_frozen_dataclass_exception_is_raised_unchanged(wallet: Consumer) -> None:
     @dataclass(frozen=True)
     class Declined(Exception):
@@ -319,64 +185,6 @@ def test_frozen_dataclass_exception_is_raised_unchanged(wallet: Consumer) -> Non
 
     with pytest.raises(Declined):
         Rehearsal(wallet).deliver(event())
-
-
-def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
-    class Fake:
-        def __init__(self) -> None:
-            self.added: list[Any] = []
-
-    fake = Fake()
-    wallet.on("credited")(lambda event, session: session.added.append(event.payload))
-    wallet.on("raw", raw=True)(lambda event, connection: connection.added.append("raw"))
-    assert Rehearsal(wallet, lambda: fake).deliver(event(), event("raw")).outcomes == {"applied": 2}
-    assert sorted(map(str, fake.added)) == ["0", "raw"]
-
-
-def test_unusable_sessions_are_rejected(wallet: Consumer, engine: sa.Engine) -> None:
-    wallet.on("credited")(lambda event, session: None)
-    wallet.on("raw", raw=True)(lambda event, connection: None)
-    with pytest.raises(SettingsError, match="raw=True.*psycopg"):
-        Rehearsal(wallet, lambda: Session(engine)).deliver(event("raw"))
-    with pytest.raises(SettingsError, match="not an AsyncSession"):
-        Rehearsal(wallet, AsyncSession).deliver(event())
-    nowhere = sa.create_engine("sqlite:////nowhere/at/all")
-    with pytest.raises(SettingsError, match="session: cannot begin a transaction"):
-        Rehearsal(wallet, lambda: Session(nowhere)).deliver(event())
-
-
-def test_failed_commit_fails_the_event(wallet: Consumer) -> None:
-    engine = sa.create_engine("sqlite://")
-    sa.event.listen(engine, "connect", lambda raw, _: raw.execute("PRAGMA foreign_keys = ON"))
-    with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE parent (id integer PRIMARY KEY)")
-        connection.exec_driver_sql("CREATE TABLE child (id integer REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
-
-    @wallet.on("credited")
-    def credit(event: Any, session: Session) -> None:
-        table = "child" if event.payload else "parent"
-        session.execute(sa.text(f"INSERT INTO {table} VALUES (:n)"), {"n": event.payload + 1})  # noqa: S608 - two names
-
-    good, bad = event(payload=0), event(payload=1)
-    result = Rehearsal(wallet, lambda: Session(engine)).deliver(good, bad, strict=False)
-    assert (result.outcome(good), result.outcome(bad)) == ("applied", "dead")
-    assert {f.event.id for f in result.failures} == {bad.id}
-
-
-def test_failed_commit_rolls_everything_back(wallet: Consumer, engine: sa.Engine) -> None:
-    class Refusing(Session):
-        left = 1
-
-        def commit(self) -> None:
-            if Refusing.left:
-                Refusing.left -= 1
-                raise OSError("lost")
-            super().commit()
-
-    wallet.on("credited")(lambda event, session: add(session, event))
-    result = Rehearsal(wallet, lambda: Refusing(engine)).deliver(*(event(payload=n) for n in range(3)), shuffled=False)
-    assert result.outcomes == {"applied": 3}
-    assert effects(engine) == [("a", 0), ("a", 1), ("a", 2)], "the handler must run once more"
 
 
 # --- envelopes -----------------------------------------------------------------------------------------------------
@@ -518,16 +326,3 @@ def test_jobs_are_retried_and_result_size_is_limited() -> None:
     assert result.outcome(job) == "applied"
     assert [failed.attempt for failed in result.failures] == [1]
     assert result.returned == {}  # the job still succeeds
-
-
-def test_returned_statement_is_executed(wallet: Consumer, engine: sa.Engine) -> None:
-    wallet.on("credited")(
-        lambda event, _: Execute(
-            sa.text("INSERT INTO effect VALUES (:key, :n)"), {"key": event.key, "n": event.payload}
-        )
-    )
-    Rehearsal(wallet, sessionmaker(engine)).deliver(event(payload=5))
-    assert effects(engine) == [("a", 5)]
-    executed = []
-    Rehearsal(wallet, lambda: SimpleNamespace(execute=lambda *given: executed.append(given[1]))).deliver(event())
-    assert executed == [{"key": "a", "n": 0}]
