@@ -17,10 +17,18 @@ from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
+import math
 
 APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
 #: Three iterations read 16, 64 and 256 events. The rest are prefetched during the third.
 EVENTS, FIRST = 500, 16 + 64 + 256
+
+
+@pytest.fixture(autouse=True)
+def _no_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep read and group sizes independent of the machine's speed."""
+    monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 3600)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", math.inf)
 
 
 def batch_consumer(order: Order = Order.ANY) -> Consumer:

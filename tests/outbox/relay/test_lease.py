@@ -1,4 +1,4 @@
-"""Relays on copies of the database. Physical copies are in test_restored.py, and the rules in test_succession.py."""
+"""Relays on copies of the database. Physical copies are in test_restored.py and test_failover.py."""
 
 from __future__ import annotations
 
