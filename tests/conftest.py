@@ -194,10 +194,6 @@ def own_bouncer() -> Iterator[Callable[..., Bouncer]]:
         yield start
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "extended: a slower variant of a test in CI; run only by `make test-long`")
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("extended"):
         item.add_marker(pytest.mark.long)

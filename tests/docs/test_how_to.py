@@ -30,7 +30,7 @@ from tests.support.waiting import eventually
 PAGES = {name: (ROOT / f"docs/how-to/{name}.md").read_text() for name in ("effects", "idempotency")}
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) -> None:
     script = shown("docs/how-to/effects.md", "run")
     with ExitStack() as stack:
@@ -83,7 +83,7 @@ def _completed(environment: dict[str, str]) -> dict[str, int]:
     return {queue["queue"]: queue["kept"].get("completed", 0) for queue in json.loads(queues.stdout)}
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_idempotency_example_runs(database_url: str) -> None:
     if shutil.which("curl") is None:
         missing("curl is not installed")

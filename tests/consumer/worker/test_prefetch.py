@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import Counter
@@ -17,7 +18,6 @@ from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
-import math
 
 APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
 #: Three iterations read 16, 64 and 256 events. The rest are prefetched during the third.
