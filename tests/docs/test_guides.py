@@ -9,7 +9,6 @@ import re
 import shlex
 import subprocess
 import sys
-import unittest
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
@@ -51,13 +50,6 @@ def run(guide: str, name: str, **variables: Any) -> dict[str, Any]:
     namespace = {"__name__": f"{guide}_{name}", **variables}
     exec(compile(shown(f"docs/how-to/{guide}.md", name), f"{guide}.md", "exec", dont_inherit=True), namespace)  # noqa: S102  # our own page
     return namespace
-
-
-def test_django_example_passes(django_database_url: str) -> None:
-    case = run("django", "django")["OrdersTest"]
-    result = unittest.TestResult()
-    unittest.defaultTestLoader.loadTestsFromTestCase(case).run(result)
-    assert (result.testsRun, result.errors, result.failures) == (2, [], [])
 
 
 #: The Alembic commands share a process because startup dominates their run time.
@@ -208,26 +200,6 @@ def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run
         assert outbox_run(run("integrations", "handle")["balances"]) == {"applied": 2, "ignored": 1}
         assert connection.execute("SELECT * FROM balances").fetchall() == [("w1", 1200)]
         assert connection.execute("SELECT halala, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
-
-
-@pytest.mark.parametrize("kind", ["sync", "async"])
-def test_fastapi_endpoint_records_an_event(kind: str, outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DATABASE_URL", outbox_engine.url.render_as_string(hide_password=False))
-    with outbox_engine.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE wallets (id text, closed boolean)")
-    module = ModuleType("myapp.main")
-    vars(module).update(run("integrations", "sync") if kind == "sync" else run("integrations", "async"))
-    monkeypatch.setitem(sys.modules, "myapp", ModuleType("myapp"))
-    monkeypatch.setitem(sys.modules, "myapp.main", module)
-    if kind == "async":
-        from fastapi.testclient import TestClient
-
-        with TestClient(module.app) as client:  # one event loop for all requests
-            assert client.post("/wallets/w1/close").json() == {"closed": "w1"}
-    else:
-        run("integrations", "test")["test_close_records_event"](outbox_engine)
-    with outbox_engine.connect() as connection:
-        assert connection.exec_driver_sql("SELECT type, key FROM outbox").all() == [("wallet.closed", "w1")]
 
 
 def test_producer_and_consumer_use_separate_databases(

@@ -1,10 +1,11 @@
-"""The Django example's migrations, view and consumer."""
+"""The Django example's migrations, views, consumer and test."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import unittest
 from collections import Counter
 from collections.abc import Callable
 
@@ -48,8 +49,15 @@ def test_each_order_is_added_to_the_total_once(
     with pytest.raises(Exception, match="order_amount_halala_check"):
         client.post("/orders", {"customer": "ali", "amount_halala": -1})
     assert Order.objects.count() == 2
+    assert client.post("/store-sales", {"customer": "ali", "amount_halala": 30}).status_code == 204
     assert outbox_run(totals) == {"applied": 2}
-    assert list(Total.objects.values_list("customer", "amount_halala")) == [("ali", 1200)]
+    assert list(Total.objects.values_list("customer", "amount_halala")) == [("ali", 1230)]
+
+
+def test_examples_own_test_passes(django_database_url: str) -> None:
+    result = unittest.TestResult()
+    unittest.defaultTestLoader.loadTestsFromName("examples.django.orders.tests").run(result)
+    assert (result.testsRun, result.errors, result.failures) == (1, [], [])
 
 
 @pytest.mark.long

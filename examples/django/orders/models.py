@@ -1,4 +1,4 @@
-"""Orders, written by the view, and totals, written by the consumer."""
+"""The service's tables."""
 
 from django.db import models
 
@@ -11,7 +11,7 @@ class Order(models.Model):
 
 
 class Total(models.Model):
-    """The sum of a customer's orders, maintained by the consumer."""
+    """The sum of a customer's orders."""
 
     customer = models.CharField(max_length=100, primary_key=True)
     amount_halala = models.PositiveBigIntegerField()

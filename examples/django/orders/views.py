@@ -1,25 +1,27 @@
-"""The service: POST /orders."""
+"""The views and their URLs."""
 
-from django.db import connection, transaction
-from django.http import HttpRequest, JsonResponse
+from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
+from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST
 
-from examples.django.orders.models import Order
-from outbox import Event, record
+from examples.django.orders.services import add_to_total, place_order
 
 
 @csrf_exempt
 @require_POST
-def place_order(request: HttpRequest) -> JsonResponse:
-    """Create an order and record its event in one transaction."""
-    customer, amount = request.POST["customer"], int(request.POST["amount_halala"])
-    with transaction.atomic():
-        order = Order.objects.create(customer=customer, amount_halala=amount)
-        payload = {"order": order.pk, "amount_halala": amount}
-        record(connection, Event(topic="orders", type="order.placed", key=customer, payload=payload))
+def create_order(request: HttpRequest) -> JsonResponse:
+    order = place_order(request.POST["customer"], int(request.POST["amount_halala"]))
     return JsonResponse({"order": order.pk}, status=201)
 
 
-urlpatterns = [path("orders", place_order)]
+@csrf_exempt
+@require_POST
+def create_store_sale(request: HttpRequest) -> HttpResponse:
+    """Count a sale in a physical store, which has no order."""
+    add_to_total(request.POST["customer"], int(request.POST["amount_halala"]), timezone.now())
+    return HttpResponse(status=204)
+
+
+urlpatterns = [path("orders", create_order), path("store-sales", create_store_sale)]

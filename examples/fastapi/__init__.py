@@ -1,0 +1,6 @@
+"""Orders and loyalty points with FastAPI, SQLModel and asyncpg (docs/how-to/integrations.md).
+
+outbox migrate && consumer migrate
+uvicorn examples.fastapi.app:app    # also runs the relay and the consumer
+pytest examples/fastapi             # needs no servers
+"""

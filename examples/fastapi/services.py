@@ -1,0 +1,25 @@
+"""Service functions for endpoints and handlers. Each commits its own work."""
+
+from pydantic import BaseModel, Field
+from sqlmodel.ext.asyncio.session import AsyncSession
+
+from examples.fastapi.models import Award, Purchase
+from outbox import Event, record_async
+
+
+class OrderDetails(BaseModel):
+    """The body of a request, and the payload of its event."""
+
+    customer: str = Field(min_length=1, max_length=100)
+    amount_halala: int = Field(gt=0, le=1_000_000_00)
+
+
+async def place_order(session: AsyncSession, order: OrderDetails) -> None:
+    session.add(Purchase(customer=order.customer, amount_halala=order.amount_halala))
+    await record_async(session, Event(topic="orders", type="order.placed", key=order.customer, payload=order))
+    await session.commit()
+
+
+async def award_points(session: AsyncSession, customer: str, points: int) -> None:
+    session.add(Award(customer=customer, points=points))
+    await session.commit()

@@ -1,0 +1,9 @@
+"""Orders and loyalty points with Flask-SQLAlchemy (docs/how-to/integrations.md).
+
+outbox migrate && consumer migrate
+flask --app examples.flask.wsgi create-tables
+flask --app examples.flask.wsgi run
+outbox relay
+consumer run examples.flask.wsgi:loyalty
+pytest examples/flask    # needs no servers
+"""

@@ -1,0 +1,16 @@
+"""Service functions for views and handlers. Each commits its own work."""
+
+from examples.flask.models import Award, Purchase, db
+from outbox import Event, record
+
+
+def place_order(customer: str, amount_halala: int) -> None:
+    db.session.add(Purchase(customer=customer, amount_halala=amount_halala))
+    payload = {"customer": customer, "amount_halala": amount_halala}
+    record(db.session, Event(topic="orders", type="order.placed", key=customer, payload=payload))
+    db.session.commit()
+
+
+def award_points(customer: str, points: int) -> None:
+    db.session.add(Award(customer=customer, points=points))
+    db.session.commit()
