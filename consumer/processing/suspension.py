@@ -1,13 +1,15 @@
 """Let synchronous code in a task wait without blocking the event loop.
 
-Each step of the task runs in a greenlet. To wait, the code switches out of it, and the task awaits on its behalf. This
-works at any depth, so it covers lazy loading and other statements that the handler does not await.
+The task runs in a greenlet. To wait, the code switches out of it, and the task awaits on its behalf. This works at any
+depth, so it covers lazy loading and other statements that the handler does not await.
+The greenlet lives as long as the task, because those of an async SQLAlchemy engine return to it for each wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -29,6 +31,7 @@ class SuspendableSteps(Steps):
     def __init__(self, call: AsyncCall, coroutine: Coroutine[Any, Any, Any]) -> None:
         super().__init__(call, coroutine)
         self.abandoned = False
+        self._root: greenlet | None = None
         self._suspended: greenlet | None = None
         self._cancellation: BaseException | None = None
 
@@ -50,17 +53,34 @@ class SuspendableSteps(Steps):
         error, self._cancellation = self._cancellation, None
         return error if error and (task := asyncio.current_task()) and task.cancelling() else None
 
+    def close(self) -> None:
+        super().close()
+        self._end_idle_greenlet()
+
+    def _end_idle_greenlet(self) -> None:
+        """End the greenlet between two steps. The garbage collector cannot, because its frame refers to this object."""
+        if self._root and self._suspended is None:
+            with suppress(greenlet.error, ValueError):  # it belongs to another thread
+                self._root.parent = getcurrent()
+                self._root.throw()
+
     def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
         if self.abandoned:
+            self._end_idle_greenlet()
             raise asyncio.CancelledError
         self._driver = driver = getcurrent()
         suspended, self._suspended = self._suspended, None
-        if suspended is not None:
-            self._root.parent = driver
-            return suspended.switch(value)
-        self._root: greenlet = greenlet(self._resume)
-        self._root.gr_context = driver.gr_context
-        return self._root.switch(resume, value)
+        if self._root is None:
+            self._root = greenlet(self._run)
+            self._root.gr_context = driver.gr_context
+        self._root.parent = driver
+        return self._root.switch(resume, value) if suspended is None else suspended.switch(value)
+
+    def _run(self, resume: Callable[[Any], Any], value: Any) -> None:
+        """Run each step, until the coroutine raises StopIteration or an error."""
+        while True:
+            awaited = self._resume(resume, value)
+            resume, value = self._driver.switch(awaited)
 
     def _resume(self, resume: Callable[[Any], Any], value: Any) -> Any:
         """Run the coroutine up to its next real suspension."""
