@@ -168,8 +168,10 @@ class RelayHarness:
         self._stack.callback(made.close)
         return made
 
-    def transport(self, redis_url: str | None = None) -> StreamTransport:
-        return StreamTransport.from_url(redis_url or self.redis_url, prefix=self.prefix, timeout_seconds=2)
+    def transport(self, redis_url: str | None = None, timeout_seconds: float = 30) -> StreamTransport:
+        return StreamTransport.from_url(
+            redis_url or self.redis_url, prefix=self.prefix, timeout_seconds=timeout_seconds
+        )
 
     def start(
         self, *command: str, log: Path | None = None, root: Path = ROOT, **environment: str

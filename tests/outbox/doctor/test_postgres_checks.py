@@ -18,7 +18,7 @@ from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.extension import consumer_extension
 from outbox.operations import status
 from outbox.postgres import schema
-from outbox.postgres.roles import MAINTENANCE, PUBLISHING
+from outbox.postgres.roles import DELAYING, MAINTENANCE, PUBLISHING
 from outbox.store import BEGINNING, DatabaseFacts, Store, Window, database_facts
 from outbox.transport import ServerFacts
 from tests.support.outbox_findings import finding_for, redis_facts, single, with_code
@@ -94,7 +94,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         relay = harness.relay(database_url=url)
         assert relay.run_once().published == 1, "these privileges suffice for publishing"
         relay.close()
-        for table, privileges in MAINTENANCE.items():
+        for table, privileges in (*MAINTENANCE.items(), *DELAYING.items()):
             harness.db.execute(f"GRANT {privileges} ON public.{table} TO {role}")
         with harness.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")

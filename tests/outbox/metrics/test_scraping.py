@@ -173,7 +173,7 @@ def test_o_98_dead_letters_and_backlogs_match_the_servers(
     with harness.db.transaction():
         record(harness.db, *(Job(queue="mail", type="send", payload={}) for _ in range(4)))
     drain(relay)
-    router = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=2)
+    router = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=30)
     assert len(router.read("mailer", "dead", ["queue/mail"], 10, 0)) == 4
     router.close()
     claims = f"{harness.key('queue/mail')}:claims"

@@ -156,7 +156,7 @@ def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeySe
             )
             transport = StreamTransport(client)
         else:
-            transport = harness.transport(address)
+            transport = harness.transport(address, timeout_seconds=2)
         relay = harness.relay(transport=transport, batch_rows=2, check_seconds=60)
         harness.write(400)
         # Only publish commands contain the event type.

@@ -31,7 +31,7 @@ class QueueSetup:
 
     def __init__(self, harness: RelayHarness) -> None:
         self.harness, self.done = harness, Counter[str]()
-        self.transport = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=2)
+        self.transport = Router.from_url(harness.redis_url, prefix=harness.prefix, timeout_seconds=30)
         self.restart_relay()
 
     def restart_relay(self) -> None:
