@@ -21,6 +21,13 @@ _OVERDUE_SECONDS = 5.0
 
 State = Literal["done", "open", "wrong", "unknown"]
 
+#: What a parked event waits for, by its reason.
+_AWAITED = {
+    "no_handler": "a handler for its type",
+    "gap": "earlier versions",
+    "key_blocked": "earlier events of its key",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class TraceStep:
@@ -254,7 +261,7 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         if (group.name not in outcomes and not (found.job or found.delayed)) or group.state == "pending":
             yield _delivery_step(found, group, group.name in outcomes)
     for failure in found.waiting or ():
-        why = {"no_handler": "a handler for its type", "gap": "earlier versions"}.get(failure.reason, "a retry")
+        why = _AWAITED.get(failure.reason, "a retry")
         error = f": {failure.error}" if failure.error else ""
         due = failure.next_attempt_at and f"next attempt at {failure.next_attempt_at.astimezone(UTC):%H:%M:%S}Z"
         yield TraceStep(
@@ -262,7 +269,7 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
             "consumer",
             f"waiting for {why} in consumer {failure.consumer}, {_attempts(failure)}{error}",
             "open",
-            f"{due}; see: consumer waiting {failure.consumer} --id {found.id}",
+            f"{due or 'no attempt is scheduled'}; see: consumer waiting {failure.consumer} --id {found.id}",
         )
     for failure in found.dead or ():
         yield TraceStep(
