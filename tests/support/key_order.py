@@ -31,7 +31,8 @@ class KeyScene:
         calls: The key and number of each handler call.
     """
 
-    def __init__(self, stack: ExitStack, database_url: str, redis_url: str, prefix: str) -> None:
+    def __init__(self, stack: ExitStack, database_url: str, redis_url: str, prefix: str, concurrency: int) -> None:
+        self.concurrency = concurrency
         self._stack, self.database_url, self._redis_url, self._prefix = stack, database_url, redis_url, prefix
         self.db = stack.enter_context(psycopg.connect(database_url, autocommit=True))
         self.db.execute("CREATE TABLE histories (key text PRIMARY KEY, numbers int[])")
@@ -70,6 +71,7 @@ class KeyScene:
             "block_seconds": 0.001,
             "check_seconds": 0.01,
             "claim_seconds": 600,
+            "concurrency": self.concurrency,
         }
         worker = Worker(consumer or self.consumer(), ConsumerSettings(**given | settings), **options or {})
         self._stack.callback(worker.close)

@@ -10,7 +10,7 @@ import pytest
 from tests.support.key_order import KeyScene
 
 
-@pytest.fixture
-def keys(database_url: str, redis_url: str, prefix: str) -> Iterator[KeyScene]:
+@pytest.fixture(params=[1, pytest.param(4, marks=pytest.mark.extended)], ids=["serial", "concurrent"])
+def keys(database_url: str, redis_url: str, prefix: str, request: pytest.FixtureRequest) -> Iterator[KeyScene]:
     with ExitStack() as stack:
-        yield KeyScene(stack, database_url, redis_url, prefix)
+        yield KeyScene(stack, database_url, redis_url, prefix, request.param)

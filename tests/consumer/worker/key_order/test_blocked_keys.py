@@ -107,7 +107,7 @@ def test_backlog_does_not_pause_other_keys_and_drains_in_groups_despite_failures
 
 
 def test_event_parked_while_the_last_retry_commits_is_woken(keys):
-    owner, other = keys.worker(), keys.worker()
+    owner, other = keys.worker(concurrency=1), keys.worker()  # the owner must not start the retry
     keys.errors["a", 1] = ValueError("bug")
     keys.add("a", 1)
     keys.run_until(keys.reasons, owner)

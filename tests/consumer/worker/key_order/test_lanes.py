@@ -9,7 +9,6 @@ from collections import Counter
 import pytest
 
 from consumer.ledger.lanes import Member
-from consumer.processing.outcomes import HELD
 from consumer.worker.lanes import assign
 from consumer.worker.shared_state import CrashRecord
 from outbox.errors import TransportUnavailable
@@ -127,11 +126,11 @@ def test_entries_read_before_redis_loses_data_do_not_overtake(keys):
     keys.expect({"a": [1, 2]}, worker)
 
 
-def test_locked_event_holds_up_only_its_key(keys):
+def test_locked_event_holds_up_only_its_key(keys, caplog):
     worker = keys.worker(claim_seconds=0.2, batch_size=2)
     keys.add("a", 1, 2, 3)
     with keys.ledger_row_locked("a", 1):
-        keys.run_until(lambda: worker.run_once()[HELD])
+        keys.run_until(lambda: any(getattr(each, "action", "") == "ledger_held" for each in caplog.records), worker)
         keys.add("a", 4)
         keys.add("b", 1, 2)
         keys.expect({"b": [1, 2]}, worker)
