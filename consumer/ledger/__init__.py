@@ -8,6 +8,7 @@
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
 * `gaps`: events that the consumer group will not deliver (``consumer_gaps``).
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
+* `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `session`: settings and identity of the database session.
 * `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
 * `inspection`: read-only queries for the outbox commands.

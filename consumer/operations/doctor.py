@@ -9,7 +9,7 @@ from contextlib import closing
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.inspection import pause_times, summarize_failures
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.settings import ConsumerSettings
@@ -40,7 +40,7 @@ from outbox.doctor import (
     warning,
 )
 from outbox.errors import StreamUnusable
-from outbox.operations.problems import consumer_problems, gap_problem, unknown_topic
+from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
@@ -131,6 +131,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
         failures = summarize_failures(connection, ledger.schema, ledger.consumer)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.existing(connection)
+        paused_at = (pause_times(connection, ledger.schema) or {}).get(ledger.consumer)
         gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
         recent = ledger.dead_letters.count_recent(
             connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
@@ -150,22 +151,25 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     else:
         yield _retention_holder(holder, ledger.schema)
     yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
-    yield _failing(ledger, failures)
-    yield from _failures(ledger, totals)
+    yield _failing(ledger, failures, paused_at)
+    yield from _failures(ledger, totals, is_paused=paused_at is not None)
+    yield operator_pause(ledger.consumer, paused_at) if paused_at else ok("operator-pause", "not paused by an operator")
     yield _paused(ledger, settings, recent)
 
 
-def _failing(ledger: Ledger, failures: list[FailureSummary]) -> Finding:
+def _failing(ledger: Ledger, failures: list[FailureSummary], paused_at: str | None) -> Finding:
     """Apply the rule of `outbox status`. Only a warning, because an error would block the deployment of a fix."""
     schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
-    for problem in consumer_problems(ConsumerStatus(ledger.consumer, [], failures)):
+    for problem in consumer_problems(ConsumerStatus(ledger.consumer, [], failures, paused_at=paused_at)):
         if problem.code == "consumer-failing":
             do = f"Inspect the errors: consumer waiting {ledger.consumer}{schema}."
             return warning("consumer-failing", plain(problem.what), do)
     return ok("consumer-failing", "handler failures are below the thresholds of `outbox status`")
 
 
-def _failures(ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float | None]]) -> Iterator[Finding]:
+def _failures(
+    ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float | None]], *, is_paused: bool
+) -> Iterator[Finding]:
     """Check for waiting events and dead letters."""
     schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
     counts = {what: sum(number for kind, _, number, *_ in totals if kind == what) for what in ("waiting", "dead")}
@@ -180,7 +184,7 @@ def _failures(ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float
         if counts["waiting"]
         else "no events are waiting for a retry"
     )
-    if due >= _OVERDUE_SECONDS:
+    if due >= _OVERDUE_SECONDS and not is_paused:
         yield warning(
             "waiting-events",
             f"{what}; a retry is overdue by {format_duration(due)}",

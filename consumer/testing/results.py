@@ -65,8 +65,8 @@ class Result:
     waiting: list[Unfinished] = field(default_factory=list)
     recorded: list[Event] = field(default_factory=list)
     returned: dict[uuid.UUID, Any] = field(default_factory=dict)
-    postponed: list[tuple[Envelope, float]] = field(default_factory=list)
     _ended: dict[uuid.UUID, str] = field(default_factory=dict)
+    postponed: list[tuple[Envelope, float]] = field(default_factory=list)
 
     @property
     def outcomes(self) -> Counter[str]:

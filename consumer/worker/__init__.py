@@ -12,6 +12,7 @@
 - `slow_handlers`: logs handler calls that approach the liveness limit.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
 - `isolation`: one suspected poison message at a time per process.
+- `pause`: polls for an operator's pause.
 - `status_report`: the consumer's report for `outbox status`.
 - `maintenance`: ledger partitions, retention and stream cleanup.
 """

@@ -21,12 +21,10 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary, GapSummary
+from outbox.transport.reports import CURRENT_REPORT_SECONDS, SUMMARY_ROWS, ConsumerStatus, FailureSummary, GapSummary
 
 #: Backlog age that a routine restart of a relay or consumer stays below.
 _RESTART_SECONDS: Final = 10.0
-#: Age up to which a report's pause state is current. Workers report about every 5 seconds.
-_CURRENT_REPORT_SECONDS: Final = 60.0
 #: Error classes named per problem.
 _MAX_CAUSES: Final = 3
 
@@ -61,16 +59,19 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
     )
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
-    if consumer.refused_seconds is not None and consumer.refused_seconds <= _CURRENT_REPORT_SECONDS:
+    if consumer.refused_seconds is not None and consumer.refused_seconds <= CURRENT_REPORT_SECONDS:
         yield error(
             "database-copy",
             f"consumer {name} runs with two databases, and one of them is refused as a copy",
             "Run consumer doctor with production's database to see which. Stop the consumers of the copy, and give it "
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
         )
+    if consumer.paused_at:
+        yield operator_pause(name, consumer.paused_at)
     if retrying:
         what = _describe(retrying, noun, " awaiting retry")
-        if _total(retrying) >= thresholds.max_failing or _oldest(retrying) > thresholds.max_age_seconds:
+        is_overdue = _oldest(retrying) > thresholds.max_age_seconds and not consumer.paused_at
+        if _total(retrying) >= thresholds.max_failing or is_overdue:
             yield error(
                 "consumer-failing", f"consumer {name} is failing with {_causes(retrying)}: {what}", show_waiting
             )
@@ -94,6 +95,15 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             f"retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
         )
     yield from map(gap_problem, consumer.gaps)
+
+
+def operator_pause(consumer: str, paused_at: str) -> Finding:
+    """Report an operator's pause. It is only a warning, because it is deliberate."""
+    return warning(
+        "operator-pause",
+        f"consumer {consumer} is paused by an operator since {paused_at}",
+        f"Its events wait until you run `consumer resume {consumer}`.",
+    )
 
 
 def gap_problem(gap: GapSummary) -> Finding:
@@ -155,7 +165,7 @@ def _reported_within(consumer: ConsumerStatus, seconds: float) -> bool:
 
 
 def _is_paused(consumer: ConsumerStatus) -> bool:
-    return consumer.paused is not None and _reported_within(consumer, _CURRENT_REPORT_SECONDS)
+    return consumer.paused is not None and consumer.is_current
 
 
 def _source(stream: str) -> str:
@@ -267,7 +277,7 @@ def _queue_backlogs(found: Overview, max_age: float) -> Iterator[_Backlog]:
 
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     max_age = thresholds.max_age_seconds
-    paused = {consumer.name for consumer in found.status.consumers if _is_paused(consumer)}
+    paused = {consumer.name for consumer in found.status.consumers if _is_paused(consumer) or consumer.paused_at}
     for backlog in (*_stream_backlogs(found, max_age), *_queue_backlogs(found, max_age)):
         name, idle = backlog.consumer, backlog.idle_seconds
         grace = min(max_age, _RESTART_SECONDS) if idle is None else max_age

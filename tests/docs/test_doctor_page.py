@@ -14,7 +14,7 @@ from outbox.cli.commands import report
 from outbox.cli.monitoring import DOCTOR_NOTE
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer
-from outbox.operations.problems import gap_problem, unknown_topic
+from outbox.operations.problems import gap_problem, operator_pause, unknown_topic
 from outbox.store.server import OpenTransaction
 from tests.support.outbox_findings import redis_facts, single
 from tests.support.paths import ROOT
@@ -35,7 +35,8 @@ def findings(source: str) -> set[tuple[str, str]]:
 def test_every_finding_is_explained() -> None:
     files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer/operations").glob("*.py")]
     reported = {pair for file in files for pair in findings(file.read_text())}
-    reported |= findings(inspect.getsource(unknown_topic)) | findings(inspect.getsource(gap_problem))
+    for shared in (unknown_topic, gap_problem, operator_pause):
+        reported |= findings(inspect.getsource(shared))
     rows = re.findall(
         r"^\| `([a-z][a-z-]+)` \| ([a-z, ]+) \|", (ROOT / "docs/reference/doctor.md").read_text(), re.MULTILINE
     )

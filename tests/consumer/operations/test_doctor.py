@@ -160,6 +160,13 @@ def test_the_consumer_that_determines_retention_is_reported(harness: RelayHarnes
     assert re.search("outbox drop-group ledger.*consumer forget ledger", found.do)
 
 
+def test_an_operators_pause_is_reported_with_its_time(harness: RelayHarness) -> None:
+    assert check(harness, "operator-pause").level == "ok"
+    harness.db.execute("INSERT INTO public.consumer_pauses VALUES ('ledger', '2020-01-02 06:04:05+03')")
+    found = check(harness, "operator-pause")
+    assert (found.level, "2020-01-02T03:04:05Z" in found.what) == ("warning", True)
+
+
 def test_dead_letters_are_counted_by_reason(harness: RelayHarness) -> None:
     assert check(harness, "dead-letters").level == "ok"
     harness.db.execute(
