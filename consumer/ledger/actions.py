@@ -110,11 +110,14 @@ class OperatorActions(ConsumerQueries):
         )
         self._run(connection, statement, (self.consumer, uuid_array(ids)))
 
-    def cancel(self, connection: Connection, event_id: uuid.UUID) -> tuple[str | None, bool]:
+    def cancel(self, connection: Connection, event_id: uuid.UUID, *, leased: bool = True) -> tuple[str | None, bool]:
         """Mark a job as cancelled in the ledger, and remove any scheduled retry.
 
         Finished jobs and running retries are not cancelled. Waits for a running first attempt. Uses the primary key and
         message_failures_event.
+
+        Args:
+            leased: Also cancel a retry that a worker has leased and not locked.
 
         Returns:
             The previous outcome (None if there was no row), and whether this call cancelled the job.
@@ -129,12 +132,13 @@ class OperatorActions(ConsumerQueries):
             WITH removed AS (
                 DELETE FROM {message_failures} WHERE id IN (
                     SELECT id FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = %(id)s
+                        AND (%(leased)s OR lease IS NULL OR next_attempt_at <= clock_timestamp())
                     FOR UPDATE SKIP LOCKED)
                 RETURNING event_id
             )
             UPDATE {processed_messages} p SET outcome = 'cancelled', processed_at = now() FROM removed
             WHERE p.consumer = %(consumer)s AND p.event_id = removed.event_id AND p.outcome = 'waiting'
         """
-        if self._run(connection, cancel_retry, {"consumer": self.consumer, "id": event_id}).rowcount:
+        if self._run(connection, cancel_retry, {"consumer": self.consumer, "id": event_id, "leased": leased}).rowcount:
             return "waiting", True
         return self.outcomes(connection, [event_id], lock=False).get(event_id), False

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import islice
@@ -68,6 +68,8 @@ def cancel(
 ) -> Cancelled:
     """Cancel a job that has not started, even if it is already claimed.
 
+    A handler without a transaction locks nothing, so every claimed job of its consumer counts as running.
+
     Args:
         connection: In autocommit mode.
         operations: For the consumer that owns the queue.
@@ -75,10 +77,16 @@ def cancel(
     Raises:
         psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
+    transactional = True
+    if isinstance(transport, ListTransport):
+        with suppress(TransportError):  # the result then has no previous status
+            transactional = transport.reports.is_transactional(operations.consumer)
+            if not transactional and (state := transport.job(queue, job_id)) and state.status == "running":
+                return Cancelled("running")
     try:
         with read_committed(connection):
             operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
-            before, done = operations.actions.cancel(connection, job_id)
+            before, done = operations.actions.cancel(connection, job_id, leased=transactional)
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
         return Cancelled("running")
     if not done and before != "cancelled":  # an earlier cancellation may not have reached Redis
@@ -96,6 +104,8 @@ def cancel(
             job_id,
             error,
         )
+    if before == "running" and not transactional:  # claimed meanwhile; it may have passed the ledger check
+        return Cancelled("running")
     return Cancelled("cancelled", before)
 
 

@@ -101,6 +101,8 @@ class Fetcher:
             self._sequencer.lanes.leave()
 
     def _next_suspect(self) -> list[Delivery]:
+        if self._held.fetched:  # a crash of a running handler would count against the suspect
+            return []
         self._suspect_ran = True
         return self._reclaimer.next_suspect()
 

@@ -49,7 +49,10 @@ class StatusReporter:
         self._state = paused, failing, paused_at
         self._timer.reset(_REPORT_SECONDS)
         try:
-            self._reports.write(self._consumer.name, self._consumer.topics, failures, paused, gaps, paused_at)
+            consumer = self._consumer
+            self._reports.write(
+                consumer.name, consumer.topics, failures, paused, gaps, paused_at, consumer.is_transactional
+            )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
             if isinstance(error, StreamUnusable) and not self._denial_logged:

@@ -109,8 +109,9 @@ class ConsumerReports:
         paused: str | None,
         gaps: Sequence[GapSummary] = (),
         paused_at: str | None = None,
+        transactional: bool = True,
     ) -> None:
-        """Replace a consumer's report."""
+        """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
             {
                 "topics": list(topics),
@@ -118,6 +119,7 @@ class ConsumerReports:
                 "paused": paused,
                 "gaps": [asdict(each) for each in gaps],
                 "paused_at": paused_at,
+                "transactional": transactional,
             }
         )
         answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
@@ -128,19 +130,31 @@ class ConsumerReports:
 
     def read(self) -> dict[str, ConsumerStatus]:
         """Return the reports by consumer. Skips malformed ones, and returns none if the ACL denies access."""
-        try:
-            now, flat = answer(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
-        except StreamUnusable:
-            return {}
+        now, values = self._read_all()
         reports = {}
-        for name, value in zip(flat[::2], flat[1::2], strict=True):
+        for name, value in values.items():
             with suppress(ValueError, KeyError, TypeError, OverflowError):
-                reports[name.decode()] = _parse(name.decode(), value, int(now))
+                reports[name.decode()] = _parse(name.decode(), value, now)
         for field_name in [name for name in reports if name.endswith(_REFUSED)]:
             refusal, name = reports.pop(field_name), field_name.removesuffix(_REFUSED)
             report = reports.get(name) or ConsumerStatus(name, refusal.topics)
             reports[name] = replace(report, refused_seconds=refusal.reported_seconds)
         return reports
+
+    def is_transactional(self, name: str) -> bool:
+        """Return False if a consumer has reported a handler that takes no session."""
+        try:
+            return bool(json.loads(self._read_all()[1][name.encode()].partition(b" ")[2])["transactional"])
+        except (ValueError, KeyError, TypeError):
+            return True
+
+    def _read_all(self) -> tuple[int, dict[bytes, bytes]]:
+        """Return the Redis time and the hash, which is empty if the ACL denies access."""
+        try:
+            now, flat = answer(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+        except StreamUnusable:
+            return 0, {}
+        return int(now), dict(zip(flat[::2], flat[1::2], strict=True))
 
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""

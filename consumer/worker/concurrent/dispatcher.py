@@ -144,7 +144,7 @@ class Dispatcher:
             slots = self._connections
         ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
         room = slots + min(int(ahead), self._settings.batch_size) - self._pool.load
-        if self._suspect:  # fetching the next suspect would count a delivery before it runs
+        if self._suspect or (fetched and self._held.suspects):  # a suspect starts only when nothing else is held
             return 0
         # Items that wait for their key are not part of the load, but they take memory.
         if len(fetched) > slots and bytes_of(fetched) >= READ_BYTES:

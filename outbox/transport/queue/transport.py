@@ -43,6 +43,7 @@ from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import packed
 from outbox.transport.redis.servers import Server
+from outbox.transport.reports import ConsumerReports
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
 
 _log = logging.getLogger("outbox.transport.list")
@@ -78,6 +79,7 @@ class ListTransport(RelayedTransport):
         claim_ms = round(claim_seconds * 1000)
         self._reclaim_due = 0.0
         self._registry = QueueRegistry(self._servers, prefix)
+        self.reports = ConsumerReports(self._servers, prefix)
         self._reader = QueueReader(self._servers, self._script, self._key, claim_ms, kept)
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)

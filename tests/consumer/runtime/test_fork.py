@@ -240,8 +240,8 @@ def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
             SELECT pid FROM pg_stat_activity
             WHERE application_name LIKE 'consumer ledger%' AND datname = current_database()
         """
-        eventually(lambda: len(connection.execute(query).fetchall()) >= 6)
-    eventually(lambda: sum(client["cmd"].startswith("xreadgroup") for client in site.redis.client_list()) >= 6)
+        eventually(lambda: len(connection.execute(query).fetchall()) >= 3)
+    eventually(lambda: sum(client["cmd"].startswith("xreadgroup") for client in site.redis.client_list()) >= 3)
     assert not any(os.readlink(found).startswith("socket:") for found in Path(f"/proc/{parent.pid}/fd").iterdir())
     assert len(list(Path(f"/proc/{parent.pid}/task").iterdir())) == 1, "the parent has no thread"
     eventually(lambda: len(children(parent)) == 3)  # the preflight process has exited

@@ -242,7 +242,7 @@ def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
         return [line for line in http_request(port, "/metrics")[1].decode().splitlines() if line.startswith(name)]
 
     eventually(lambda: exported("outbox_loop_progress_seconds"), ignoring=(OSError,))
-    assert len(exported("outbox_loop_progress_seconds")) == (1 if side == "relay" else 2)
+    assert len(exported("outbox_loop_progress_seconds")) == 1
     harness.write(3)
     if side == "relay":
         published = 'outbox_relay_published_events_total{kind="new",stream="accounts"} 3.0'

@@ -6,6 +6,7 @@ import pytest
 
 from consumer import Consumer, Reject, Retry
 from consumer.ledger import Operations
+from consumer.operations.jobs import cancel
 from outbox import Job
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
@@ -170,3 +171,17 @@ def test_job_that_was_cancelled_in_the_ledger_does_not_run(harness, concurrency)
     harness.start(mailer(gate), concurrency=concurrency)
     eventually(lambda: harness.statuses(jobs) == {"cancelled": 1, "completed": 1})
     assert list(gate.calls) == [jobs[1].id]
+
+
+@pytest.mark.parametrize("attempt", ["first", "retry"])
+def test_running_job_is_not_reported_as_cancelled(harness, attempt):
+    gate, consumer = harness.gate(), Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=0.01))
+    flaky = fail_once() if attempt == "retry" else lambda job: None
+    consumer.job("send")(lambda job: (flaky(job), gate.hold(job))[1])
+    (job,) = harness.jobs(1)
+    harness.start(consumer)
+    eventually(lambda: gate.inside)
+    assert cancel(harness.sql, Operations("mailer", "public"), harness.queues, "mail", job.id).status == "running"
+    gate.open()
+    harness.completed([job])
+    assert harness.outcomes() == {"applied": 1}
