@@ -9,11 +9,16 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
+
+#: Threads for `asyncio.to_thread` and name resolution, started on demand. asyncio's default, CPUs + 4, would limit the
+#: concurrency of all handlers.
+_EXECUTOR_THREADS = 256
 
 #: Creates the tasks that start in the current context, in place of `asyncio.Task`.
 task_factory: contextvars.ContextVar[Callable[..., asyncio.Task[Any]]] = contextvars.ContextVar(
@@ -25,6 +30,7 @@ class _LoopThread:
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
         self.loop.set_task_factory(_create_task)
+        self.loop.set_default_executor(ThreadPoolExecutor(_EXECUTOR_THREADS, "asyncio"))
         self._borrowers: queue.SimpleQueue[tuple[threading.Event, threading.Event]] = queue.SimpleQueue()
         self._borrowing = threading.Lock()
         thread = threading.Thread(target=self._run, name="handler event loop", daemon=True)

@@ -95,7 +95,6 @@ class _TimedCall:
     seconds: float
     deadline: float
     raw: psycopg.Connection[Any] | None
-    on_timeout: Callable[[], object]
     overdue: Callable[[], object]
     winner: dict[str, str] = field(default_factory=dict)
     ended: bool = False
@@ -118,7 +117,6 @@ class HandlerWatchdog:
         work: Callable[[], T],
         seconds: float,
         raw: psycopg.Connection[Any] | None,
-        on_timeout: Callable[[], object],
         overdue: Callable[[], object],
         deadline: float | None = None,
     ) -> T:
@@ -127,7 +125,6 @@ class HandlerWatchdog:
         Args:
             seconds: The timeout.
             raw: The connection that `work` uses.
-            on_timeout: Called by the watchdog at the deadline, to cancel work that `_Interrupt` cannot reach.
             overdue: Called by the watchdog if `work` continues for another `seconds` (at least 5).
             deadline: By `time.monotonic`, if part of `seconds` has already been used.
 
@@ -138,7 +135,7 @@ class HandlerWatchdog:
         if self._thread is None or not self._thread.is_alive():  # first use, or after a fork
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
-        call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, on_timeout, overdue)
+        call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, overdue)
         # _Interrupt can arrive anywhere in this block, but infrequently, and never after _end has completed.
         try:
             try:
@@ -211,7 +208,6 @@ class HandlerWatchdog:
         if call.winner.setdefault("first", "time") == "end":
             return
         try:
-            call_hook(call.on_timeout)
             overdue_at, interrupt_at = time.monotonic() + grace_seconds(call.seconds), 0.0
             while not call.ended:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
@@ -244,7 +240,7 @@ def within(
     if seconds is None:
         return work()
     watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
-    return watchdog.run(work, seconds, raw, lambda: None, overdue, deadline)
+    return watchdog.run(work, seconds, raw, overdue, deadline)
 
 
 def close_watchdog() -> None:

@@ -64,7 +64,7 @@ def spin(seconds: float) -> str:
 def limited(
     watchdog: HandlerWatchdog, work: Callable[[], object], seconds: float, overdue: Callable[[], object] = nothing
 ) -> object:
-    return watchdog.run(work, seconds, RAW, nothing, overdue)
+    return watchdog.run(work, seconds, RAW, overdue)
 
 
 def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
@@ -344,12 +344,19 @@ def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
     assert len({thread.ident for thread in threading.enumerate()} - threads) == 1
 
 
-def test_failing_callback_does_not_disable_the_timeout(watchdog: HandlerWatchdog) -> None:
+def test_failing_callback_does_not_disable_the_timeout(
+    watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0)
+    blocked = threading.Lock()
+    blocked.acquire()
+
     def broken() -> None:
+        blocked.release()
         raise RuntimeError("hook")
 
     with pytest.raises(HandlerTimeout):
-        watchdog.run(lambda: spin(60), 0.01, RAW, broken, nothing)
+        watchdog.run(lambda: blocked.acquire(timeout=60), 0.01, RAW, broken)
     with pytest.raises(HandlerTimeout):
         limited(watchdog, lambda: spin(60), 0.01)
 

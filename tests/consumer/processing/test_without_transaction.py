@@ -134,6 +134,15 @@ def test_async_jobs_overlap_without_threads_and_time_out_separately() -> None:
     assert max(threads) <= before + 2  # the loop and the watchdog
 
 
+def test_blocking_calls_in_threads_overlap() -> None:
+    barrier = threading.Barrier(40)
+
+    async def meet(job: Envelope) -> None:
+        await asyncio.gather(*(asyncio.to_thread(barrier.wait, 30) for _ in range(barrier.parties)))
+
+    assert call(register(meet)) == JobResult()
+
+
 def test_only_the_job_that_blocks_the_loop_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.3)
     overdue, lock = list[str](), threading.Lock()
