@@ -199,6 +199,7 @@ def test_second_transaction_waits_for_the_first(url: str, pool: ThreadPoolExecut
     assert len(keys(url)) == 1
 
 
+@pytest.mark.long
 def test_one_of_many_concurrent_transactions_applies_the_effect(url: str, pool: ThreadPoolExecutor) -> None:
     """When the transaction that holds the key rolls back or disconnects, the next one takes over."""
     with psycopg.connect(url) as connection:

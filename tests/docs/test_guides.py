@@ -202,6 +202,7 @@ def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run
         assert connection.execute("SELECT halala, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
 
 
+@pytest.mark.long
 def test_producer_and_consumer_use_separate_databases(
     empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

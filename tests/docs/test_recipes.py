@@ -52,6 +52,7 @@ def tables_containing(connection: psycopg.Connection[Any], value: str) -> set[st
     return {name for (name,) in tables if connection.execute(query.format(sql.Identifier(name)), [patterns]).fetchone()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_loses_data", [False, True])
 def test_erasure_removes_payloads_and_preserves_other_events(
     redis_loses_data: bool, database_url: str, redis_url: str, prefix: str, outbox_run: Callable[..., Counter[str]]
@@ -104,6 +105,7 @@ def test_erasure_removes_payloads_and_preserves_other_events(
     assert applied == []
 
 
+@pytest.mark.long
 def test_adopted_ledger_skips_events_that_the_old_consumer_processed(
     database_url: str, outbox_run: Callable[..., Counter[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,6 +71,7 @@ def test_demo_produces_expected_values(capfd: pytest.CaptureFixture[str]) -> Non
     assert max(map(len, output.splitlines())) <= 100
 
 
+@pytest.mark.long
 def test_demo_cleans_up_external_servers(
     database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

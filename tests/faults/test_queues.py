@@ -23,6 +23,7 @@ from tests.support.time_zones import process_time_zone  # noqa: F401 - fixture
 from tests.support.waiting import eventually, fault_seconds
 
 
+@pytest.mark.long
 def test_o_68_o_72_payloads_and_results_are_preserved_exactly(pipeline: JobPipeline) -> None:
     """Covers delayed, retried, dead-lettered and requeued jobs."""
     money = [Decimal("1234567890.123456789"), Decimal("1E+3"), *[Decimal("0.10")] * 3]
@@ -156,6 +157,7 @@ def test_jobs_with_the_same_id_run_once(pipeline: JobPipeline) -> None:
     assert [each.id for each in seen] == [receipt.id]
 
 
+@pytest.mark.long
 def test_status_replay_and_doctor_support_queues(pipeline: JobPipeline) -> None:
     seen: list[Envelope] = []
     pipeline.record(*(job() for _ in range(3)), job(run_at=timedelta(days=1)))

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.paths import ROOT
 
 
@@ -59,6 +61,7 @@ def _import_watched(root: Path, modules: list[str]) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.long
 def test_importing_opens_no_socket_and_reads_no_environment() -> None:
     files = [file for package in ("outbox", "consumer") for file in (ROOT / package).rglob("*.py")]
     paths = [file.relative_to(ROOT).with_suffix("") for file in files if file.stem != "__main__"]

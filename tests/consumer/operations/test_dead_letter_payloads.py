@@ -23,7 +23,8 @@ from tests.support.shop import shop as shop
 from tests.support.time_zones import process_time_zone as process_time_zone
 
 
-@pytest.mark.parametrize("time_zone", ["Asia/Kolkata", pytest.param("America/New_York", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("time_zone", ["Asia/Kolkata", pytest.param("America/New_York", marks=pytest.mark.extended)])
 def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
     shop: Shop, time_zone: str, process_time_zone: str
 ) -> None:

@@ -99,6 +99,7 @@ def test_unavailable_servers_are_findings() -> None:
     assert found == [("database-unavailable", "error"), ("redis-unavailable", "error")]
 
 
+@pytest.mark.long
 def test_missing_database_privileges_are_reported(harness: RelayHarness) -> None:
     role, info = f"r{harness.prefix[:-1]}", harness.db.info
     url = f"postgresql://{role}@{info.host}:{info.port}/{info.dbname}"

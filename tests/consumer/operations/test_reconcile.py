@@ -146,6 +146,7 @@ def test_events_purged_from_the_outbox_are_not_extra(harness: RelayHarness) -> N
     assert output.stdout.splitlines()[-1].startswith("5 processed events predate")
 
 
+@pytest.mark.long
 def test_repair_republishes_to_one_consumer_across_two_databases(
     harness: RelayHarness, empty_database_url: str
 ) -> None:

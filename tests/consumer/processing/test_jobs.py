@@ -511,6 +511,7 @@ def test_running_job_cannot_be_cancelled_and_runs_once(
     assert db.execute("SELECT id FROM public.sent").fetchall() == [(job,)]
 
 
+@pytest.mark.long
 def test_racing_job_is_either_cancelled_or_run(
     db: psycopg.Connection[Any],
     queue: RecordingQueue,

@@ -122,6 +122,7 @@ def test_o_86_deliveries_outside_the_running_group_are_released_immediately(data
     assert (transport.pending("ledger", "a"), transport.pending("ledger", "b")) == (1, 2)
 
 
+@pytest.mark.long
 @both
 def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: ConsumerHarness) -> None:
     site.add(1)

@@ -258,6 +258,7 @@ def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> Non
     assert [type(value) for value in seen] == [type(value) for value in [*payloads, b""]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("threshold", [None, 5], ids=["nothing prepared", "prepared"])
 def test_o_74_a_column_is_added_under_running_processes(
     site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture

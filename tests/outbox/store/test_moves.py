@@ -32,7 +32,7 @@ SETTINGS = PRIMARY | {"wal_level": "logical", "wal_retrieve_retry_interval": "50
 #: Difference between the two transaction counters; more than a restore consumes.
 GAP = 1000
 
-pytestmark = pytest.mark.xdist_group("moves")  # start the two servers only once
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("moves")]  # start the two servers only once
 
 
 @pytest.fixture(autouse=True)
@@ -128,7 +128,6 @@ class Move:
 
 @pytest.mark.parametrize("connection", ["late", "reconnected", "pooled"])
 @pytest.mark.parametrize("new_counter", ["behind", "overlapping", "ahead"])
-@pytest.mark.long
 def test_every_event_is_published_after_a_restore(
     move: Move, new_counter: str, connection: str, own_bouncer: Callable[..., Bouncer]
 ) -> None:
@@ -160,7 +159,6 @@ def test_every_event_is_published_after_a_restore(
         old.relay().run_once()
 
 
-@pytest.mark.long
 @every_version
 def test_logical_replication_applies_each_event_once(move: Move, database_url: str) -> None:
     with RelayHarness(database_url, move.old.redis_url, move.old.prefix) as consumer:
@@ -189,7 +187,6 @@ def clone(binaries: Path, own_postgres: Callable[..., PostgresServer], redis_url
             yield Move(old, new, binaries)
 
 
-@pytest.mark.long
 def test_logical_replication_into_a_physical_copy_is_a_move(clone: Move) -> None:
     clone.subscribe(copy_data=False)
     clone.publish()
@@ -199,7 +196,6 @@ def test_logical_replication_into_a_physical_copy_is_a_move(clone: Move) -> None
     assert_published(clone.new)
 
 
-@pytest.mark.long
 def test_failover_behind_a_live_connection_neither_loses_nor_republishes(clone: Move) -> None:
     relay = clone.old.relay(check_seconds=60)
     drain(relay)  # an idle poll advances the snapshot in memory only
@@ -210,7 +206,6 @@ def test_failover_behind_a_live_connection_neither_loses_nor_republishes(clone: 
     assert adoptions(clone.new) == 0
 
 
-@pytest.mark.long
 def test_outbox_without_batches_is_adopted(move: Move) -> None:
     move.old.write(3)
     move.restore()
@@ -268,7 +263,6 @@ def test_events_skipped_by_an_older_relay_are_recovered(move: Move) -> None:
 
 
 @pytest.mark.parametrize("upgraded", [False, True])
-@pytest.mark.long
 @every_version
 def test_vacuum_and_upgrade_are_not_moves(move: Move, upgraded: bool) -> None:
     move.publish()
@@ -331,7 +325,6 @@ def test_two_relays_adopt_once(move: Move, caplog: pytest.LogCaptureFixture) -> 
     assert adoptions(new) == len(records(caplog, "rebased")) == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("change", ["another server", "rewritten in place", "adopted by another relay"])
 @every_version
 def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: str) -> None:
@@ -372,7 +365,6 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
     assert harness.outbox() == events
 
 
-@pytest.mark.long
 def test_retention_keeps_expired_events_until_they_are_published(move: Move) -> None:
     old, new = move.old, move.new
     relay = old.relay(check_seconds=60, partition_rows=1000, trim_seconds=0.001)

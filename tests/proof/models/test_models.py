@@ -96,6 +96,7 @@ def test_commits_lost_before_the_barrier_run_again(name: str, with_sandbox: Call
     assert state.lost_commits.total() > 0
 
 
+@pytest.mark.long
 def test_new_stream_is_not_trimmed_before_a_missing_group_reads_it(
     with_sandbox: Callable[[Machine], Machine],
 ) -> None:
