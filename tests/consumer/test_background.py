@@ -14,6 +14,7 @@ import psycopg
 import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
+from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Retry
 from consumer.background import BackgroundServices
@@ -35,12 +36,17 @@ class Shop:
         self.entered, self.gate = threading.Event(), threading.Event()
         self.consumer.on("placed", raw=True)(self.handle)
         self.consumer.on("limited", raw=True, timeout_seconds=0.5)(self.handle)
+        self.consumer.on("limited_async", timeout_seconds=0.5)(self.handle_async)
         self.query("CREATE TABLE sales AS SELECT gen_random_uuid() AS id LIMIT 0")
 
     def handle(self, event: Envelope, connection: psycopg.Connection[Any]) -> None:
         connection.execute("INSERT INTO sales VALUES (%s)", (event.id,))
         self.entered.set()
         self.gate.wait()
+
+    async def handle_async(self, event: Envelope, session: Any) -> None:
+        await session.execute(text("INSERT INTO sales VALUES (:id)"), {"id": event.id})
+        self.gate.wait()  # blocks the event loop
 
     def services(self, **settings: Any) -> BackgroundServices:
         fast = {"block_seconds": 0.02, "check_seconds": 0.02, "claim_seconds": 3600}
@@ -132,6 +138,39 @@ def test_error_in_a_workers_first_iteration_is_raised_on_entry(shop: Shop) -> No
     assert service_threads() == []
 
 
+def test_async_handler_uses_the_consumers_lifespan(shop: Shop) -> None:
+    loops: list[object] = []
+
+    @shop.consumer.lifespan
+    async def lifespan() -> AsyncIterator[None]:
+        loops.append(asyncio.get_running_loop())
+        yield
+        loops.append("closed")
+
+    @shop.consumer.on("awaited")
+    async def awaited(event: Envelope, session: Any) -> None:
+        loops.append(asyncio.get_running_loop())
+
+    async def main() -> None:
+        async with shop.services():
+            assert len(loops) == 1
+            shop.order("awaited")
+            eventually(lambda: len(loops) == 2)
+
+    asyncio.run(main())
+    assert loops == [loops[0], loops[0], "closed"]
+
+
+def test_lifespan_error_is_raised_on_entry(shop: Shop) -> None:
+    @shop.consumer.lifespan
+    def lifespan() -> Iterator[None]:
+        yield {}["API_KEY"]
+
+    with pytest.raises(SettingsError), shop.services():
+        pytest.fail("entered")
+    assert service_threads() == []
+
+
 def test_application_starts_while_redis_is_unavailable(shop: Shop) -> None:
     with shop.services(redis_url=f"redis://127.0.0.1:{refusing_port()}") as services:
         assert services.is_healthy
@@ -188,12 +227,13 @@ def test_later_fatal_error_is_logged_fails_health_and_is_raised_on_exit(
 
 @pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("kind", ["limited", "limited_async"])
 def test_uninterruptible_handler_suspends_its_consumer_instead_of_exiting(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch, concurrency: int
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, concurrency: int, kind: str
 ) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.0)
     with shop.services(concurrency=concurrency) as services:
-        shop.order("limited")
+        shop.order(kind)
         eventually(lambda: not services.is_healthy)
         assert shop.query("SELECT FROM message_failures WHERE error_class LIKE '%HandlerTimeout'") == 1
         shop.gate.set()
