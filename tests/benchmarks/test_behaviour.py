@@ -12,13 +12,13 @@ from benchmarks import behaviour, deployment
 from outbox.embedded import ValkeyServer
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "scenario",
     [
         "Relay killed after publishing",
-        pytest.param("Consumer killed after its COMMIT", marks=pytest.mark.extended),
-        pytest.param("Redis restarts empty", marks=pytest.mark.extended),
+        "Consumer killed after its COMMIT",
+        "Redis restarts empty",
     ],
 )
 def test_outcome_matches_the_recorded_one(

@@ -111,11 +111,9 @@ def test_missing_url_variable_is_reported(
     assert missing in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="requires /proc")
-@pytest.mark.parametrize(
-    ("number", "status"), [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_interrupted_demo_leaves_no_processes(number: signal.Signals, status: int) -> None:
     tag = secrets.token_hex(8)  # inherited by all descendants
     with subprocess.Popen(

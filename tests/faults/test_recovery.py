@@ -169,9 +169,12 @@ def deployments(
 #: Yields a pattern that both processes must log during the outage.
 Outage = Callable[[Deployment], AbstractContextManager[str]]
 OUTAGES = [killed, paused, memory_full, read_only, snapshot_failed, without_replicas, half_open, loading, failed_over]
+CI_OUTAGES = [killed, memory_full, read_only, failed_over]
 
 
-@pytest.mark.parametrize("outage", OUTAGES)
+@pytest.mark.parametrize(
+    "outage", [pytest.param(each, marks=() if each in CI_OUTAGES else pytest.mark.extended) for each in OUTAGES]
+)
 def test_delivery_resumes_after_outage(outage: Outage, deployments: list[Deployment]) -> None:
     def interrupt(deployment: Deployment) -> None:
         offsets = {log: len(log.read_text()) for log in deployment.logs}

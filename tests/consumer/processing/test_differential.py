@@ -192,7 +192,7 @@ def dump_and_reset(bank: Bank):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 12))])
 def test_consumer_matches_a_plain_loop(bank, seed):
     deliveries = generate(seed)
     expected = plain_loop(bank, deliveries)

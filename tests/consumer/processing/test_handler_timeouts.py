@@ -361,7 +361,7 @@ def test_process_exits_even_if_logging_is_blocked(database_url: str) -> None:
     assert _hangs(database_url, "log").returncode == OVERDUE
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
     database_url: str, redis_url: str, prefix: str
 ) -> None:

@@ -77,7 +77,7 @@ def lines() -> Iterator[list[str]]:
                 yield [*words, param.opts[0], SQL_VALUE]
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_o_94_sql_in_arguments_is_not_executed(run: Run, database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE public.accounts ()")

@@ -33,7 +33,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
         yield made
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
     """Run for ten seconds instead of five minutes, at 50 events per second.
 

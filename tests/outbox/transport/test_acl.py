@@ -44,7 +44,7 @@ def generated_commands(*arguments: str, **environment: str) -> list[list[str]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("topics", [[], [TOPIC, QUEUE]], ids=["all", "named"])
+@pytest.mark.parametrize("topics", [pytest.param([], marks=pytest.mark.extended), [TOPIC, QUEUE]], ids=["all", "named"])
 @pytest.mark.parametrize("name", each_server(others=pytest.mark.long))
 def test_generated_users_are_denied_no_required_command(
     name: str, topics: list[str], database_url: str, own_valkey: Callable[..., ValkeyServer]
