@@ -174,7 +174,9 @@ def test_suspected_poison_message_runs_alone(harness):
     @consumer.on("credited")
     def credit(event, session):
         running[event.id] = event.delivery_count
-        time.sleep(0.01)
+        if event.delivery_count > 2:
+            harness.events(2)
+            time.sleep(0.2)  # time for the new events to start, if they were allowed to
         if max(running.copy().values()) > 2:
             company.append(len(running))
         del running[event.id]
@@ -185,7 +187,7 @@ def test_suspected_poison_message_runs_alone(harness):
     harness.redis.xclaim(harness.key(), "ledger", "dead", 0, [id for id, _ in entries], idle=100_000, retrycount=2)
     harness.events(20)
     harness.start(consumer, concurrency=4)
-    harness.applied(23)
+    harness.applied(29)
     assert company == [1, 1, 1]
 
 
