@@ -32,6 +32,7 @@ class SuspendableSteps(Steps):
         super().__init__(call, coroutine)
         self.abandoned = False
         self._root: greenlet | None = None
+        self._thread = 0
         self._suspended: greenlet | None = None
         self._cancellation: BaseException | None = None
 
@@ -70,8 +71,8 @@ class SuspendableSteps(Steps):
             raise asyncio.CancelledError
         self._driver = driver = getcurrent()
         suspended, self._suspended = self._suspended, None
-        if self._root is None:
-            self._root = greenlet(self._run)
+        if self._root is None or self._thread != self._call.thread:  # a Rehearsal moves the loop between threads
+            self._root, self._thread = greenlet(self._run), self._call.thread
             self._root.gr_context = driver.gr_context
         self._root.parent = driver
         return self._root.switch(resume, value) if suspended is None else suspended.switch(value)

@@ -21,6 +21,8 @@ from consumer.processing.event_loop import run_on_loop
 from consumer.processing.invocation import close_thread
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
+from consumer.testing import Rehearsal
+from outbox import Event
 from outbox.errors import HandlerMisuse, HandlerTimeout
 from outbox.postgres import connections
 from tests.support.invocation import Account, Base, CallHandler, Entry, balance, credit, delivery
@@ -274,3 +276,22 @@ def test_all_psycopg_io_passes_through_wait(database_url: str, monkeypatch: pyte
         patch.setattr(connection, "wait", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             connection.execute("SELECT 1")
+
+
+def test_library_task_continues_between_rehearsals() -> None:
+    """A rehearsal on SQLite runs the loop in the test's thread, so the task changes threads."""
+    app, tasks, ticks = Consumer("kinds", topics=["t"]), list[asyncio.Task[Any]](), list[int]()
+
+    async def background() -> None:
+        while True:
+            await asyncio.sleep(0.001)
+            ticks.append(threading.get_ident())
+
+    @app.on("e")
+    async def handler(event: Envelope, session: object) -> None:
+        tasks.append(library_create_task()(background()))
+
+    Rehearsal(app).deliver(Event(topic="t", type="e", payload=1))
+    eventually(lambda: tasks[0].done() or set(ticks) - {threading.get_ident()})
+    assert not tasks[0].done()
+    tasks[0].get_loop().call_soon_threadsafe(tasks[0].cancel)
