@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
+from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.restores import LOST_ROWS
 from tests.faults.soak.run import KINDS, LOST_COMMITS, FaultInjectionError, Soak
 from tests.proof.evidence import record
@@ -33,10 +34,13 @@ class Slice(NamedTuple):
     server: str
     postgres: str
     bouncer: bool
+    key_order: bool = False
+    concurrency: int = 1
 
     def __str__(self) -> str:
         """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
+        some += " --key-order" * self.key_order + f" --concurrency {self.concurrency}" * (self.concurrency > 1)
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
@@ -52,6 +56,8 @@ def slices(args: argparse.Namespace, seed: int) -> Iterator[Slice]:
             args.server or redis[(part + part // len(KINDS)) % len(redis)],
             args.postgres or postgres[part % len(postgres)],
             args.bouncer or part // 2 % 2 == 1,
+            args.key_order,
+            args.concurrency,
         )
 
 
@@ -66,6 +72,8 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--server", help="Redis server, such as redis7")
     parser.add_argument("--postgres", help="PostgreSQL server, such as postgres15")
     parser.add_argument("--bouncer", action="store_true", help="connect to PostgreSQL through PgBouncer")
+    parser.add_argument("--key-order", action="store_true", help="run three processes of an Order.KEY consumer")
+    parser.add_argument("--concurrency", type=int, default=1, help="handlers in flight per consumer process")
     parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
@@ -103,8 +111,14 @@ def main(arguments: Sequence[str]) -> int:
 def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
     """Return the slice's result (None if aborted) and whether it was interrupted."""
     violations, began, stopped = "", time.monotonic(), False
-    with Soak(
-        part.seed, part.kind, server=part.server, postgres=part.postgres, pooled=part.bouncer, log=log
+    with (KeyOrderSoak if part.key_order else Soak)(
+        part.seed,
+        part.kind,
+        server=part.server,
+        postgres=part.postgres,
+        pooled=part.bouncer,
+        log=log,
+        concurrency=part.concurrency,
     ) as running:
 
         def end_early(*_: object) -> None:

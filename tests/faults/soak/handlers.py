@@ -40,6 +40,18 @@ def credit(event: Envelope, session: Session) -> None:
     fail_randomly()
 
 
+def credit_in_two_steps(event: Envelope, session: Session) -> None:
+    """Read and then write without a lock, which loses updates unless each key runs one event at a time."""
+    key = {"key": event.key}
+    balance = session.scalar(text("SELECT amount FROM public.balances WHERE key = :key"), key) or 0
+    record_effect(event, session)
+    session.execute(
+        text("INSERT INTO public.balances VALUES (:key, :amount) ON CONFLICT (key) DO UPDATE SET amount = :amount"),
+        key | {"amount": balance + event.payload["amount"]},
+    )
+    fail_randomly()
+
+
 def record_effect(event: Envelope, session: Session) -> None:
     """Insert unconditionally: deduplication and ordering are the library's responsibility."""
     session.execute(
@@ -56,12 +68,13 @@ def limit(event: Envelope, session: Session) -> None:
     fail_randomly()
 
 
-def consumer(name: str, credit: Handler = credit) -> Consumer:
+def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> Consumer:
     made = Consumer(name, topics=[TOPIC], retry=Retry(attempts=1000, first_seconds=0.2, longest_seconds=1))
-    made.on("credited")(credit)
+    made.on("credited", order=order)(credit)
     made.on(LATEST, order=Order.LATEST)(limit)
     return made
 
 
 #: `ledger` shares the producer's database, and `billing` has its own.
 ledger, billing = consumer("ledger"), consumer("billing")
+ordered_ledger = consumer("ledger", credit_in_two_steps, Order.KEY)

@@ -16,15 +16,15 @@ _STOP_SECONDS = 90.0
 
 
 class Deployment:
-    """Two processes that run the same command.
+    """Processes that run the same command.
 
     Attributes:
         unexpected_exits: A description of each process that exited by itself.
     """
 
-    def __init__(self, start: Callable[[], Process], rng: random.Random) -> None:
+    def __init__(self, start: Callable[[], Process], rng: random.Random, size: int = 2) -> None:
         self._start, self._rng = start, rng
-        self.processes = [start() for _ in range(2)]
+        self.processes = [start() for _ in range(size)]
         self.unexpected_exits: list[str] = []
 
     def check_running(self) -> None:

@@ -69,6 +69,7 @@ class Soak:
         postgres: A key of `postgres_servers()`, or a directory of binaries. Default: the newest.
         pooled: Connect through PgBouncer in transaction mode.
         log: File for relay and consumer output.
+        concurrency: Handlers in flight per consumer process.
 
     Attributes:
         tally: Counts of faults and their consequences.
@@ -78,6 +79,7 @@ class Soak:
 
     #: Also run the consumer "billing" on a separate server, which the faults in `restores` need.
     separate_database = True
+    consumer_processes = 2
     writers: Writers
 
     def __init__(
@@ -89,7 +91,9 @@ class Soak:
         postgres: str = "",
         pooled: bool = False,
         log: Path | None = None,
+        concurrency: int = 1,
     ) -> None:
+        self._concurrency = concurrency
         self.tally: Counter[str] = Counter()
         self.ended = threading.Event()
         self.stall_seconds = 60.0
@@ -115,7 +119,9 @@ class Soak:
             self.harness = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
             self.relays = Deployment(partial(self.start_relay, self.database.url, self._log), self._random)
             self.consumers = {
-                name: Deployment(partial(self.start_consumer, name, database.url, self._log), self._random)
+                name: Deployment(
+                    partial(self.start_consumer, name, database.url, self._log), self._random, self.consumer_processes
+                )
                 for name, database in self.databases.items()
             }
             self._stack = stack.pop_all()
@@ -136,7 +142,8 @@ class Soak:
         return self._start(self._relay_command(), database_url, log)
 
     def start_consumer(self, name: str, database_url: str, log: Path) -> Process:
-        return self._start(self._consumer_command(name), database_url, log, SOAK_CONSUMER=name)
+        environment = {"SOAK_CONSUMER": name, "CONSUMER_CONCURRENCY": str(self._concurrency)}
+        return self._start(self._consumer_command(name), database_url, log, **environment)
 
     def _relay_command(self) -> Sequence[str]:
         return "outbox", "relay"
@@ -278,13 +285,17 @@ class Soak:
         elif sum(self.tally.values()) % 20 == 1:
             print(line, file=sys.stderr, flush=True)
 
+    def _further_violations(self) -> list[str]:
+        """Check a subclass's own invariants, after the system has settled."""
+        return []
+
     def _check(self) -> None:
         """Wait for the system to settle, then assert every invariant."""
         found = Invariants(self.databases, self.servers, self.recorder, self.writers, self.stall_seconds)
         self.tally.update(found.facts)
         self.tally.update(self._restores.facts if self._restores else {})
         self.tally[LOST_COMMITS] = self._lost_commits
-        violations = self._failed_recoveries + found.violations
+        violations = self._failed_recoveries + found.violations + self._further_violations()
         for deployment in self.deployments:
             deployment.check_running()
             violations += deployment.unexpected_exits
