@@ -19,10 +19,12 @@ from typing import Any
 from benchmarks.measure import Bench, Measurement
 from benchmarks.report import describe_environment, serialize, summary, table, text, write
 
+#: Suites that finish within minutes. Only waiting_jobs installs other libraries.
+DEFAULT_SUITES = (
+    "limits", "relay", "consumer", "writer", "latency", "poison", "waiting_jobs", "waiting_handlers", "key_order",
+)  # fmt: skip
 #: Modules of this package. Each has a `run(bench)` function that measures one round.
-SUITES = ("limits", "relay", "consumer", "writer", "latency", "poison", "jobs", "outboxes", "growth")
-#: Suites that finish within minutes and install nothing.
-DEFAULT_SUITES = ("limits", "relay", "consumer", "writer", "latency", "poison")
+SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth")
 
 
 def main() -> int:

@@ -48,8 +48,8 @@ _CORES = len(os.sched_getaffinity(0))
 _DRIVERS = ("psycopg[binary]==3.3.9", "redis[hiredis]==8.1.0")
 _RQ = ("rq==3.0.0", *_DRIVERS)
 _CELERY = ("celery[redis]==5.7.0", *_DRIVERS)
-_DRAMATIQ = ("dramatiq[redis]==2.2.1", *_DRIVERS)
-_TASKIQ = ("taskiq[uv]==0.13.0", "taskiq-redis==1.2.4", "psycopg-pool==3.3.3", *_DRIVERS)
+DRAMATIQ = ("dramatiq[redis]==2.2.1", *_DRIVERS)
+TASKIQ = ("taskiq[uv]==0.13.0", "taskiq-redis==1.2.4", "psycopg-pool==3.3.3", *_DRIVERS)
 _PGQUEUER = ("pgqueuer[asyncpg]==1.6.0", "typer==0.24.0", "asyncpg==0.32.0", "uvloop==0.24.0", *_DRIVERS)
 _PROCRASTINATE = ("procrastinate==3.10.0", "psycopg-pool==3.3.3", *_DRIVERS)
 _WARMUP_EVENTS = 200
@@ -113,14 +113,14 @@ PEERS = (
     Variant(
         "dramatiq",
         "with_dramatiq",
-        _DRAMATIQ,
+        DRAMATIQ,
         f"dramatiq benchmarks.peers.with_dramatiq --processes {_CORES} --threads 8 --skip-logging",
         18_000,
     ),
     Variant(
         "taskiq, RedisStreamBroker",
         "with_taskiq",
-        _TASKIQ,
+        TASKIQ,
         f"taskiq worker benchmarks.peers.with_taskiq:broker --workers {_CORES} --log-level WARNING",
         17_000,
     ),

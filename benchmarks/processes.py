@@ -43,3 +43,14 @@ def memory_bytes(pid: int, without: Sequence[int] = ()) -> int:
             _, resident, shared, *_ = Path(f"/proc/{member}/statm").read_text().split()
             pages += int(resident) - int(shared)
     return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def peak_resident_bytes(pid: int) -> int:
+    """Return the sum of the peak resident sizes in the process tree. Shared pages count once for each process."""
+    total = 0
+    for member in process_tree(pid):
+        with suppress(OSError):
+            for line in Path(f"/proc/{member}/status").read_text().splitlines():
+                if line.startswith("VmHWM:"):
+                    total += 1024 * int(line.split()[1])
+    return total

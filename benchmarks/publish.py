@@ -1,7 +1,8 @@
 """Add benchmark results to the documentation (``make bench-publish``).
 
 The suites in the given files (default: benchmarks/results.json) replace those in docs/reference/benchmarks.json, and
-the plots in docs/images/ are redrawn. ``make reference`` generates the tables.
+their plots in docs/images/ are redrawn. Other suites are unchanged.
+``make reference`` generates the tables.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from benchmarks.report import write
+from benchmarks.report import merge, write
 
 DOCS = Path(__file__).parents[1] / "docs"
 PUBLISHED = DOCS / "reference/benchmarks.json"
@@ -24,14 +25,15 @@ _TEXT, _OURS, _OTHERS = "#7a7a7a", "#5c6bc0", "#b4b4b4"
 def main() -> None:
     """Merge the results and redraw the plots."""
     published = json.loads(PUBLISHED.read_text()) if PUBLISHED.exists() else {"suites": {}}
+    replaced = set()
     for path in sys.argv[1:] or ["benchmarks/results.json"]:
         found = json.loads(Path(path).read_text())
-        for suite in found["suites"].values():
-            suite.pop("measurements", None)  # needed only for --resume
-        published = {**found, "suites": {**published["suites"], **found["suites"]}}
+        published = merge(published, found)
+        replaced.update(found["suites"])
     write(PUBLISHED, published)
-    for name, suite in published["suites"].items():
-        draw(suite["sides"], DOCS / f"images/benchmarks-{name}.png")
+    for name in replaced:
+        if (plot := DOCS / f"images/benchmarks-{name}.png").exists():  # some suites have only a table
+            draw(published["suites"][name]["sides"], plot)
 
 
 def draw(variants: list[dict[str, Any]], path: Path) -> None:

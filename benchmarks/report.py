@@ -156,6 +156,22 @@ def write(path: Path, results: dict[str, Any]) -> None:
     temporary.replace(path)
 
 
+def merge(published: dict[str, Any], results: dict[str, Any]) -> dict[str, Any]:
+    """Replace the published suites that `results` has.
+
+    If other suites remain, so does their environment, and a new suite that was measured in another one states its own.
+    """
+    environment = {key: found for key, found in results.items() if key != "suites"}
+    if published["suites"].keys() <= results["suites"].keys():
+        published = {**environment, "suites": {}}
+    own = {} if environment.items() <= published.items() else {"environment": environment}
+    suites = {
+        name: {key: found for key, found in suite.items() if key != "measurements"} | own  # only for --resume
+        for name, suite in results["suites"].items()
+    }
+    return published | {"suites": published["suites"] | suites}
+
+
 def table(variants: Sequence[dict[str, Any]]) -> list[list[str]]:
     """Return a heading row and one row per variant, omitting empty columns."""
     details = [key for variant in variants for key in variant if key not in _KNOWN]
@@ -211,6 +227,10 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
     rounds = "1 round" if found["rounds"] == 1 else f"{found['rounds']} rounds"
     events = [variant["events"] for variant in found["sides"] if variant["events"]]
     yield f"\n{rounds} of {min(events):,} to {max(events):,} events per row, measured on {found['date'][:10]}."
+    if "environment" in found:
+        common = set(setting(results))
+        yield from ("", "Environment of this table:", "")
+        yield from (line for line in setting(found["environment"]) if line not in common)
 
 
 #: Headline rows: title, suite, variant and hand-written equivalent.

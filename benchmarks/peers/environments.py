@@ -68,7 +68,7 @@ class Library:
         python = _python(self.python)
         key = hashlib.sha256(repr((python, sys.version, self.packages)).encode()).hexdigest()[:12]
         cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser()
-        folder = cache / "outbox-benchmarks" / f"{self.module.removeprefix('with_')}-{key}"
+        folder = cache / "outbox-benchmarks" / f"{self.module.partition('_')[2]}-{key}"
         if not (folder / "installed").exists():
             print(f"installing {', '.join(self.packages)} in {folder} ...", file=sys.stderr, flush=True)
             for command in (["-m", "venv", "--clear", folder], ["-m", "pip", "install", "--quiet", *self.packages]):

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
+from benchmarks import backlog, report
 from benchmarks.measure import Measurement
 from benchmarks.report import summary, table
+from tests.support.paths import ROOT
 
 
 def test_summary_has_medians_and_per_round_ratios() -> None:
@@ -26,3 +30,19 @@ def test_table_shows_why_a_variant_was_not_measured() -> None:
         ["ours", "1,000", "2 B", "2.5 ms", ""],
         ["absent", "-", "", "", "cannot be installed"],
     ]
+
+
+def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    suite = published["suites"]["writer"]
+    results = published | {"machine": published["machine"] | {"cores": 64}, "suites": {"key_order": suite}}
+    merged = report.merge(published, results)
+    assert list(report.setting(merged)) == list(report.setting(published))
+    assert list(report.markdown(merged, "relay")) == list(report.markdown(published, "relay"))
+    assert list(report.markdown(merged, "key_order"))[-1].startswith("* 64 cores")
+    assert report.merge(published, results | {"suites": published["suites"]})["machine"]["cores"] == 64
+
+
+def test_backlog_faults_are_counted() -> None:
+    assert backlog.discrepancies([1, 0, 2], 3, ordered=True) == ""
+    assert backlog.discrepancies([1000, 0, 1, 1], 4, ordered=True) == "1 lost, 1 repeated, 1 out of order"
