@@ -52,7 +52,7 @@ class LeasedRetry(Delivery):
         first_failed_at: When it first failed or was parked.
         dead_letter: Set if the event is dead and only awaits the `on_dead` callback.
         lease_seconds: The duration for which it was leased.
-        is_read_ahead: Its row stays parked until the preceding event of its key is finished.
+        read_ahead_of: Its topic and key, if its row stays parked until the preceding event of that key is finished.
     """
 
     id: int = 0
@@ -66,7 +66,7 @@ class LeasedRetry(Delivery):
     first_failed_at: datetime | None = None
     dead_letter: str | None = None
     lease_seconds: float = 0.0
-    is_read_ahead: bool = False
+    read_ahead_of: tuple[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,13 +181,13 @@ class Retries(ConsumerQueries):
                 WHERE id = ANY (ARRAY(SELECT id FROM successors WHERE bytes_before < %(bytes)s)) RETURNING *
             )
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts + 1, false, past_gap, first_failed_at,
-                   dead_letter
+                   dead_letter, topic, key
             FROM marked JOIN successors USING (id) ORDER BY position
         """
         token, seconds = leased[0].lease, leased[0].lease_seconds
         parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
         rows = self._run(connection, statement, parameters, binary=True)
-        return [replace(_leased(row, token, seconds), is_read_ahead=True) for row in rows]
+        return [replace(_leased(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""

@@ -35,4 +35,4 @@ class StoppedKeys:
         """Return the outcome of an item that must not run, or None."""
         if item.leased_retry is None:
             return HELD if self._held and item.ordering_key in self._held else None
-        return PARKED if item.leased_retry.is_read_ahead and item.ordering_key in self._blocked else None
+        return PARKED if item.leased_retry.read_ahead_of in self._blocked else None

@@ -7,7 +7,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from consumer.processing.outcomes import DEAD, PARKED, RETRY, Item, Outcome
+from consumer.ledger import LeasedRetry
+from consumer.processing.outcomes import APPLIED, DEAD, PARKED, RETRY, Item, Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
@@ -85,10 +86,14 @@ class Fetcher:
         if counts[DEAD]:
             self.limits.timer.trigger()
 
-    def defer(self, items: Sequence[Item]) -> None:
-        """Keep the `Order.KEY` items that are HELD, with the later deliveries of their keys, for another attempt."""
-        if self._sequencer:
-            self._sequencer.deferred.defer(items)
+    def continue_keys(self, items: Sequence[Item]) -> None:
+        """Schedule what follows the `Order.KEY` items among these: another attempt, or more of their key's backlog."""
+        if not self._sequencer:
+            return
+        self._sequencer.deferred.defer(items)
+        advanced = {item.ordering_key for item in items if item.leased_retry and item.outcome is APPLIED} - {None}
+        if advanced and advanced - {each.read_ahead_of for each in self._held.fetched if isinstance(each, LeasedRetry)}:
+            self.retries.timer.trigger()
 
     def free_lanes_of(self, crashed: Collection[str]) -> None:
         """Free the lanes of crashed workers."""

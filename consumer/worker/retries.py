@@ -93,7 +93,9 @@ class RetryPoller:
 
     def _read_ahead(self, found: list[LeasedRetry]) -> list[LeasedRetry]:
         """Return the events that are parked behind `found`. A suspected poison message stays alone."""
-        per_key = min(_READ_AHEAD, self._sizer.count // len(found))
+        # With concurrency, events that wait for their key do not delay the others.
+        limit = self._settings.batch_size if self._settings.concurrency > 1 else self._sizer.count
+        per_key = min(_READ_AHEAD, limit // len(found))
         may_have_successors = self._has_key_order or any(row.reason == KEY_BLOCKED for row in found)
         if not (per_key and may_have_successors) or found[0].starts > 1:
             return []

@@ -42,7 +42,7 @@ class Settlement:
             TransportError, DatabaseUnavailable, StaleConsumer: The worker's next iteration acknowledges them.
         """
         self._held.unacknowledged += [i for i in items if not i.leased_retry and i.outcome not in (None, HELD)]
-        self._fetcher.defer(items)
+        self._fetcher.continue_keys(items)
         for item in items:
             if item.failure:  # already stored and logged
                 clear_tracebacks(item.failure.error)

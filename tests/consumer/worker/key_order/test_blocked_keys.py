@@ -19,6 +19,7 @@ from consumer.processing.outcomes import HELD
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from consumer.testing.events import stream_fields
+from consumer.worker import retries
 from outbox import Event
 from outbox.errors import SettingsError
 from outbox.transport import Delivery, replay_stream
@@ -104,6 +105,17 @@ def test_backlog_does_not_pause_other_keys_and_drains_in_groups_despite_failures
     assert keys.column("SELECT count(next_attempt_at) FROM message_failures") == [1]
     keys.errors.clear()
     keys.expect({"a": list(range(40)), "b": [1]}, worker)
+
+
+def test_long_backlog_drains_without_waiting_for_the_next_poll(keys, monkeypatch):
+    monkeypatch.setattr(retries, "_READ_AHEAD", 2)
+    first = keys.worker()
+    keys.errors["a", 0] = Reject("invalid")
+    keys.add("a", *range(12))
+    keys.run_until(lambda: len(keys.reasons()) == 11, first)
+    first.close()
+    keys.act_on_dead_letters(dead_letters.discard)
+    keys.expect({"a": list(range(1, 12))}, keys.worker(check_seconds=60))
 
 
 def test_event_parked_while_the_last_retry_commits_is_woken(keys):
