@@ -12,6 +12,7 @@ from tests.faults import sabotage
 from tests.faults.soak import restores
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
+from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.proof.sabotage import SABOTAGES
 
@@ -102,3 +103,10 @@ def test_soak_detects_sabotage(kind: type[Sabotaged], name: str, fault: str) -> 
         with pytest.raises(AssertionError, match=SABOTAGES[name].violation):
             soak.run(3, max_pause_seconds=0.5, quota=QUOTA)
         assert not any(deployment.unexpected_exits for deployment in soak.deployments)
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_key_order_holds_under_faults() -> None:
+    with KeyOrderSoak(concurrency=4) as soak:
+        run_each_fault_once(soak)

@@ -29,8 +29,12 @@ query_outside: Callable[..., Any] | None = None
 
 
 def credit(event: Envelope, session: Session) -> None:
+    _credit(event, session, event.version)
+
+
+def _credit(event: Envelope, session: Session, version: int | None) -> None:
     """Record an effect. Fail as often as the payload specifies, unless the table `fixed` has a row."""
-    row = {"id": event.id, "key": event.key, "version": event.version}
+    row = {"id": event.id, "key": event.key, "version": version}
     session.execute(text("INSERT INTO public.effects VALUES (:id, :key, :version)"), row)
     if fails := event.payload["fails"]:
         # The handler's own transaction has already deleted this row, so read it on another connection.
@@ -38,6 +42,12 @@ def credit(event: Envelope, session: Session) -> None:
         failed = query_outside("SELECT attempts FROM public.message_failures WHERE event_id = %s", event.id) or 0
         if failed < fails and not session.scalar(text("SELECT count(*) FROM public.fixed")):
             raise ValueError("the handler is broken")
+
+
+def credit_in_order(event: Envelope, session: Session) -> None:
+    """Number the effect by its place in its key, which equals its version only if the key is applied in order."""
+    applied = session.scalar(text("SELECT count(*) FROM public.effects WHERE key = :key"), {"key": event.key})
+    _credit(event, session, applied + 1)
 
 
 def limit(event: Envelope, session: Session) -> None:
@@ -51,6 +61,10 @@ def limit(event: Envelope, session: Session) -> None:
 ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
 ledger.on("paid")(credit)
 ledger.on("limited", order=Order.LATEST)(limit)
+
+ordered_ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
+ordered_ledger.on("paid", order=Order.KEY)(credit_in_order)
+ordered_ledger.on("limited", order=Order.LATEST)(limit)
 
 job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(ATTEMPTS))
 job_consumer.job("paid")(credit)

@@ -113,6 +113,22 @@ SCENARIOS = {
             steps.with_due_retries,
         ),
         Scenario(
+            "block",
+            "an Order.KEY event fails and its successors are parked",
+            steps.consume_in_order,
+            _has("count(*) = 3 FROM consumer_key_backlog"),
+            steps.with_failing_key,
+            restart=steps.restart_in_order,
+        ),
+        Scenario(
+            "unblock",
+            "its retry succeeds and the successors follow in order",
+            steps.consume_in_order,
+            _has("count(*) = 4 FROM effects"),
+            steps.with_blocked_key,
+            restart=steps.restart_in_order,
+        ),
+        Scenario(
             "requeue",
             "an operator requeues dead letters",
             steps.requeue_dead_letters,

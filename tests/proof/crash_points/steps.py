@@ -17,7 +17,7 @@ from consumer.operations.dead_letters import choose, requeue
 from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
-from tests.proof.crash_points.handlers import QUEUE, TOPIC, credit, job_consumer, limit
+from tests.proof.crash_points.handlers import QUEUE, TOPIC, credit, job_consumer, limit, ordered_ledger
 from tests.proof.crash_points.world import World
 
 #: Long enough for one renewal, which happens three times per claim timeout.
@@ -139,6 +139,27 @@ def with_due_retries(world: World) -> None:
     with_failing_events(world)
     world.consume()
     world.pass_time()
+
+
+def with_failing_key(world: World) -> None:
+    world.pay(1)
+    world.pay(2, fails=1)
+    world.pay(3, 4)
+    world.relay()
+
+
+def consume_in_order(world: World) -> None:
+    world.consume(ordered_ledger)
+
+
+def with_blocked_key(world: World) -> None:
+    with_failing_key(world)
+    consume_in_order(world)
+    world.pass_time()
+
+
+def restart_in_order(world: World) -> None:
+    world.restart(ordered_ledger)
 
 
 def with_dead_letter(world: World) -> None:

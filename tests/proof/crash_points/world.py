@@ -257,9 +257,10 @@ class World:
     # --- time ---
 
     def pass_time(self) -> None:
-        """Simulate an hour: claims and checkpoints expire, and retries and delayed jobs become due."""
+        """Simulate an hour: claims, leases and checkpoints expire, and retries and delayed jobs become due."""
         age_redis(self.redis, _HOUR)
         self.db.execute("UPDATE public.message_failures SET next_attempt_at = next_attempt_at - interval '1 hour'")
+        self.db.execute("UPDATE public.consumer_workers SET expires_at = expires_at - interval '1 hour'")
 
     def age(self) -> None:
         """Make the outbox contents one day older."""
