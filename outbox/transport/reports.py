@@ -132,9 +132,9 @@ class ConsumerReports:
         """Return the reports by consumer. Skips malformed ones, and returns none if the ACL denies access."""
         now, values = self._read_all()
         reports = {}
-        for name, value in values.items():
+        for raw, value in values.items():
             with suppress(ValueError, KeyError, TypeError, OverflowError):
-                reports[name.decode()] = _parse(name.decode(), value, now)
+                reports[raw.decode()] = _parse(raw.decode(), value, now)
         for field_name in [name for name in reports if name.endswith(_REFUSED)]:
             refusal, name = reports.pop(field_name), field_name.removesuffix(_REFUSED)
             report = reports.get(name) or ConsumerStatus(name, refusal.topics)
