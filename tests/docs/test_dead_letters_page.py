@@ -22,4 +22,4 @@ def test_every_reason_is_explained() -> None:
     explained = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
     assert {"attempts", "payload", "gap", "undecodable"} <= reasons, "the pattern no longer matches the source"
     assert sorted(explained) == sorted(reasons)
-    assert {*REASONS} == reasons | {"failed"}, "shell completion must offer every reason"
+    assert {*REASONS} == reasons | {"failed", "key_blocked"}, "shell completion must offer every reason"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event as Signal
 
@@ -115,6 +116,7 @@ def test_long_backlog_drains_without_waiting_for_the_next_poll(keys, monkeypatch
     keys.run_until(lambda: len(keys.reasons()) == 11, first)
     first.close()
     keys.act_on_dead_letters(dead_letters.discard)
+    keys.during = lambda _: time.sleep(0.02)  # with concurrency, a poll meanwhile finds nothing due
     keys.expect({"a": list(range(1, 12))}, keys.worker(check_seconds=60))
 
 
