@@ -31,7 +31,6 @@ KEYS = {
     "claims": "zset",
     "delayed": "zset",
     "batches": "zset",
-    "cancelled": "zset",
     "completed": "zset",
     "failed": "zset",
     "relay": "hash",
