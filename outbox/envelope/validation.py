@@ -138,8 +138,6 @@ def to_utc(name: str, instant: datetime) -> datetime:
 
 
 _YEAR_RULE = "must be between the years 1 and 9999, in UTC"
-#: Rejects a Unix time or milliseconds passed as seconds. A datetime may be later.
-_MAX_DELAY = timedelta(days=30 * 365.25)
 
 
 def check_run_at(run_at: datetime | timedelta | None) -> datetime | None:
@@ -148,9 +146,10 @@ def check_run_at(run_at: datetime | timedelta | None) -> datetime | None:
     if isinstance(run_at, timedelta):
         if run_at < timedelta(0):
             raise InvalidEvent("run_at", "must not be a negative delay")
-        if run_at > _MAX_DELAY:
-            raise InvalidEvent("run_at", f"must be a delay of at most 30 years, got {run_at.days} days; check the unit")
-        return datetime.now(UTC) + run_at
+        try:
+            return datetime.now(UTC) + run_at
+        except OverflowError:
+            raise InvalidEvent("run_at", _YEAR_RULE) from None
     if not isinstance(run_at, datetime):
         raise InvalidEvent("run_at", f"must be a datetime or a timedelta, got {type(run_at).__name__}")
     return to_utc("run_at", run_at)

@@ -61,7 +61,7 @@ def test_job_delay_is_relative_to_now() -> None:
         ("run_at", {"run_at": date(2026, 1, 1)}, "timedelta, got date"),
         ("run_at", {"run_at": 5}, "timedelta, got int"),
         ("run_at", {"run_at": timedelta(seconds=-1)}, "negative"),
-        ("run_at", {"run_at": timedelta.max}, "at most 30 years"),
+        ("run_at", {"run_at": timedelta.max}, "9999"),
         ("run_at", {"run_at": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, "between the years"),
         ("priority", {"priority": "urgent"}, "high, normal or low"),
         ("priority", {"priority": ["high"]}, "high, normal or low"),
