@@ -28,7 +28,7 @@ class HeldDeliveries:
         self._processor = processor
         self._checkpointer = checkpointer
         self.fetched: list[Delivery] = []  # fetched deliveries, including running
-        self.running: list[Delivery] = []
+        self.running: list[Delivery] = []  # the current group, or with concurrency all that the pool may have started
         self.suspects: list[Delivery] = []  # run last, in isolation; counted as delivered only then
         self.deferred: list[Delivery] = []  # see `consumer.worker.deferred`
         self.unacknowledged: list[Item] = []

@@ -318,7 +318,8 @@ class Worker:
             return Counter()
         self._maintenance.run_due()
         self.started.set()
-        self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged))
+        # With concurrency, a running delivery may have committed on a server that has since been replaced.
+        self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged or self._held.running))
         self._crash_recovery.run_due()
         self._held.acknowledge()
         return self._runner.step()

@@ -106,6 +106,24 @@ def test_outcomes_are_verified_if_the_server_changes_before_their_checkpoint(sce
     scene.apply(worker, 1)
 
 
+def test_concurrent_outcomes_are_verified_if_the_server_changes_before_their_settlement(scene, monkeypatch):
+    """The periodic check is the first to see the standby, while a finished event waits in the handler pool."""
+    worker = scene.worker(concurrency=2)
+    scene.apply(worker, 1)
+    check(worker)
+    backup = scene.production.backup()
+    scene.publish(1)
+    with scene.production.db.transaction():
+        scene.production.db.execute("LOCK TABLE effects")
+        eventually(lambda: (worker.run_once(), worker._held.running)[1])
+    eventually(lambda: worker._runner._pool.is_idle)
+    assert len(scene.production.effects()) == 2
+    scene.production.restore(backup)
+    monkeypatch.setattr("consumer.ledger.checkpoints._SERVER", "'standby'::text")
+    check(worker)
+    scene.apply(worker, 0)
+
+
 def test_identical_copy_yields_and_production_gets_the_events_that_it_took(scene):
     production = scene.worker()
     scene.apply(production, 1)
