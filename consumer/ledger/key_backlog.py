@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import hashlib
 import uuid
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
-from consumer.ledger.retries import LeasedRetry
+from consumer.ledger.retries import LEASED_BYTES, LeasedRetry, leased_from_row
 from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, with_lock_timeout
 
 #: A topic and a key.
@@ -91,6 +93,43 @@ class KeyBacklog(ConsumerQueries):
         parameters = {"consumer": self.consumer, "topic": key[0], "key": key[1], "id": event_id}
         lease = {"lease": leased and leased.lease, "seconds": leased.lease_seconds if leased else 0.0}
         self._run(connection, statement, parameters | lease)
+
+    def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
+        """Return the events parked behind those of one lease, each key in order, up to about `LEASED_BYTES`.
+
+        They get the lease's token but stay parked until `finish` passes the lease on, so a failure or crash
+        leaves nothing to undo. Uses the indexes of consumer_key_backlog, and skips locked rows.
+        """
+        statement = """
+            WITH leased AS (
+                SELECT consumer, topic, key, event_id, count(*) OVER (PARTITION BY topic, key) AS of_key
+                FROM {message_failures} WHERE id = ANY (%(ids)s::bigint[]) AND lease = %(lease)s
+            ), successors AS MATERIALIZED (
+                SELECT f.id, b.position, sum(f.bytes) OVER (ORDER BY b.position) - f.bytes AS bytes_before
+                FROM leased, LATERAL (
+                    SELECT position, event_id, first_value(event_id) OVER (ORDER BY position) AS first FROM (
+                        SELECT position, event_id FROM {consumer_key_backlog}
+                        WHERE consumer = leased.consumer AND topic = leased.topic AND key = leased.key
+                        ORDER BY position LIMIT %(per_key)s + 1) AS page
+                ) AS b, LATERAL (
+                    SELECT id, (SELECT coalesce(sum(octet_length(part)), 0) FROM unnest(fields) AS part) AS bytes
+                    FROM {message_failures}
+                    WHERE consumer = leased.consumer AND event_id = b.event_id AND next_attempt_at IS NULL
+                    FOR UPDATE SKIP LOCKED
+                ) AS f
+                WHERE of_key = 1 AND b.first = leased.event_id
+            ), marked AS (
+                UPDATE {message_failures} SET lease = %(lease)s
+                WHERE id = ANY (ARRAY(SELECT id FROM successors WHERE bytes_before < %(bytes)s)) RETURNING *
+            )
+            SELECT stream, stream_id, fields, id, reason, attempts, tries, starts + 1, false, past_gap, first_failed_at,
+                   dead_letter, topic, key
+            FROM marked JOIN successors USING (id) ORDER BY position
+        """
+        token, seconds = leased[0].lease, leased[0].lease_seconds
+        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
+        rows = self._run(connection, statement, parameters, binary=True)
+        return [replace(leased_from_row(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
 
     def sweep(self, connection: Connection) -> bool:
         """Remove events that are no longer stored, and make each key's first event due if it is still parked.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
 from typing import Any
@@ -145,49 +145,12 @@ class Retries(ConsumerQueries):
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
             parameters = (self.consumer, suspect, number, LEASED_BYTES, token, seconds)
             if rows := self._run(connection, statement, parameters, binary=True).fetchall():
-                return [_leased(row, token, seconds) for row in rows], 0.0
+                return [leased_from_row(row, token, seconds) for row in rows], 0.0
         next_due = """
             SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {message_failures} WHERE consumer = %s
         """
         [(due_seconds,)] = self._run(connection, next_due, (self.consumer,))
         return [], due_seconds
-
-    def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
-        """Return the events parked behind those of one lease, each key in order, up to about `LEASED_BYTES`.
-
-        They get the lease's token but stay parked until `KeyBacklog.finish` passes the lease on, so a failure or crash
-        leaves nothing to undo. Uses the indexes of consumer_key_backlog, and skips locked rows.
-        """
-        statement = """
-            WITH leased AS (
-                SELECT consumer, topic, key, event_id, count(*) OVER (PARTITION BY topic, key) AS of_key
-                FROM {message_failures} WHERE id = ANY (%(ids)s::bigint[]) AND lease = %(lease)s
-            ), successors AS MATERIALIZED (
-                SELECT f.id, b.position, sum(f.bytes) OVER (ORDER BY b.position) - f.bytes AS bytes_before
-                FROM leased, LATERAL (
-                    SELECT position, event_id, first_value(event_id) OVER (ORDER BY position) AS first FROM (
-                        SELECT position, event_id FROM {consumer_key_backlog}
-                        WHERE consumer = leased.consumer AND topic = leased.topic AND key = leased.key
-                        ORDER BY position LIMIT %(per_key)s + 1) AS page
-                ) AS b, LATERAL (
-                    SELECT id, (SELECT coalesce(sum(octet_length(part)), 0) FROM unnest(fields) AS part) AS bytes
-                    FROM {message_failures}
-                    WHERE consumer = leased.consumer AND event_id = b.event_id AND next_attempt_at IS NULL
-                    FOR UPDATE SKIP LOCKED
-                ) AS f
-                WHERE of_key = 1 AND b.first = leased.event_id
-            ), marked AS (
-                UPDATE {message_failures} SET lease = %(lease)s
-                WHERE id = ANY (ARRAY(SELECT id FROM successors WHERE bytes_before < %(bytes)s)) RETURNING *
-            )
-            SELECT stream, stream_id, fields, id, reason, attempts, tries, starts + 1, false, past_gap, first_failed_at,
-                   dead_letter, topic, key
-            FROM marked JOIN successors USING (id) ORDER BY position
-        """
-        token, seconds = leased[0].lease, leased[0].lease_seconds
-        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
-        rows = self._run(connection, statement, parameters, binary=True)
-        return [replace(_leased(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
@@ -196,7 +159,9 @@ class Retries(ConsumerQueries):
                    coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM {message_failures} WHERE consumer = %s AND next_attempt_at > now() AND lease = %s ORDER BY id
         """
-        return [_leased(row, token) for row in self._run(connection, statement, (self.consumer, token), binary=True)]
+        return [
+            leased_from_row(row, token) for row in self._run(connection, statement, (self.consumer, token), binary=True)
+        ]
 
     def lock(
         self, connection: Connection, leased: Sequence[LeasedRetry], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
@@ -275,13 +240,16 @@ class Retries(ConsumerQueries):
         self._run(connection, statement, ([row.id for row in leased],))
 
     def release(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
-        """Release leased events that were not started. Locks only their rows, and skips locked ones."""
+        """Release leased events that were not started. Locks only their rows, and skips locked ones.
+
+        An event that was only read ahead stays parked, and loses the token so that no lease is passed to it.
+        """
         statement = """
-            UPDATE {message_failures}
-            SET lease = NULL, starts = greatest(starts - 1, 0), next_attempt_at = clock_timestamp()
+            UPDATE {message_failures} SET lease = NULL,
+                starts = CASE WHEN next_attempt_at IS NULL THEN starts ELSE greatest(starts - 1, 0) END,
+                next_attempt_at = CASE WHEN next_attempt_at IS NOT NULL THEN clock_timestamp() END
             WHERE id IN (
-                SELECT id FROM {message_failures}
-                WHERE id = ANY (%s::bigint[]) AND lease = %s AND next_attempt_at IS NOT NULL FOR UPDATE SKIP LOCKED
+                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
             )
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
@@ -361,7 +329,8 @@ class Retries(ConsumerQueries):
         return int(row[0]) if row else 0
 
 
-def _leased(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:
+def leased_from_row(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:
+    """Convert the columns that `Retries.lease` selects."""
     stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first, dead_letter = row
     fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
     return LeasedRetry(

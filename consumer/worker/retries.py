@@ -69,6 +69,8 @@ class RetryPoller:
         if not found:
             now, interval = time.monotonic(), self._settings.check_seconds
             later = next_scan if now < next_scan <= now + interval else now + interval  # share one wake-up
+            if idle and seconds is not None and seconds < 0:  # an overdue row is locked, as by a slow retry: back off
+                seconds = min(-seconds, _LEASE_SECONDS)
             self.timer.due_at = later if seconds is None else min(later, now + max(seconds, 0.0))
             if self._has_key_order and not has_swept:
                 self.timer.due_at = min(self.timer.due_at, self._sweep_timer.due_at)
@@ -99,4 +101,4 @@ class RetryPoller:
         may_have_successors = self._has_key_order or any(row.reason == KEY_BLOCKED for row in found)
         if not (per_key and may_have_successors) or found[0].starts > 1:
             return []
-        return self._processor.query(self._ledger.retries.read_ahead, found, per_key)
+        return self._processor.query(self._ledger.key_backlog.read_ahead, found, per_key)

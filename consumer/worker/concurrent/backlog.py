@@ -78,6 +78,10 @@ class Backlog:
         else:
             del self._successors[entry.key]
 
+    def remove_key(self, entry: Entry) -> list[Entry]:
+        """Forget a started entry that has a key, and remove and return the later entries of that key."""
+        return list(self._successors.pop(entry.key))
+
     def clear(self) -> list[Entry]:
         """Remove and return all entries that have not started, in order. Running entries still block their keys."""
         entries = [*self.transactional, *self.direct]

@@ -22,7 +22,6 @@ from consumer.worker.held import HeldDeliveries
 from consumer.worker.progress import ProgressReporter
 from consumer.worker.settlement import Settlement
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
-from outbox.scheduler import Timer
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
 
@@ -64,7 +63,6 @@ class Dispatcher:
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
         self._suspect: Delivery | None = None  # the suspected poison message among the held deliveries
         self._suspect_lock = context.suspect_lock
-        self._blocked_timer = Timer()
         self._settled_at = time.monotonic()
 
     def step(self) -> Counter[Outcome]:
@@ -73,11 +71,11 @@ class Dispatcher:
         counts = self._settle()
         if self._fetcher.limits.is_paused():
             self._pool.suspend()
-            self._release(self._pool.withdraw())
+            self._release_waiting()
             self._pool.wait(min(self._settings.block_seconds, _WAIT_SECONDS))
             return counts
         self._submit()
-        self._rebalance()
+        self._release_surplus()
         has_room = self._fetch()
         self._submit()
         is_full = bool(self._items) and not (has_room or self._finished)
@@ -184,18 +182,26 @@ class Dispatcher:
             admitted.append(item)
         return admitted
 
-    def _rebalance(self) -> None:
-        """Retry blocked items, and release those that slow handlers have kept waiting."""
-        if self._blocked_timer.is_due():
-            self._blocked_timer.reset(self._settings.check_seconds)
-            self._pool.retry_blocked()
+    def _release_surplus(self) -> None:
+        """Release the items that slow handlers have kept waiting."""
         is_surplus = self._pool.ready >= self._lanes  # a read may return one delivery per lane, whatever the room
         if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= _RELEASE_SECONDS:
             self._pool.item_seconds = math.inf  # fetch nothing ahead until it is measured again
-            self._release(self._pool.withdraw(lambda item: item.delivery is not self._suspect))
+            self._release_waiting(keep=self._suspect)
 
-    def _release(self, items: list[Item]) -> None:
-        if items:
+    def _release_waiting(self, keep: Delivery | None = None) -> None:
+        """Release the items that have not started.
+
+        Events that were read ahead stay until no handler runs, because its commit may pass its lease to one of them.
+        """
+        is_idle = self._pool.is_idle
+
+        def is_releasable(item: Item) -> bool:
+            return item.delivery is not keep and (
+                is_idle or not (item.leased_retry and item.leased_retry.read_ahead_of)
+            )
+
+        if items := self._pool.withdraw(is_releasable):
             self._forget(items)
             self._held.release([item.delivery for item in items])
 

@@ -54,7 +54,7 @@ class HandlerPool:
         self._started: dict[int, Entry] = {}
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
-        self._blocked: list[Entry] = []  # HELD entries that must precede the rest of their key
+        self._held: list[Entry] = []  # finished as HELD; they block their key until `take_finished`
         self._error: BaseException | None = None
         self._is_suspended, self._is_closed, self._is_isolating = True, False, False
         self.item_seconds = math.inf
@@ -97,7 +97,6 @@ class HandlerPool:
     def withdraw(self, is_wanted: Callable[[Item], bool] = lambda _: True) -> list[Item]:
         """Remove and return the waiting items that `is_wanted` selects."""
         with self._changed:
-            self._unblock()
             withdrawn = []
             for entry in self._backlog.clear():
                 if is_wanted(entry.item):
@@ -105,12 +104,6 @@ class HandlerPool:
                 else:
                     self._backlog.add(entry.item, entry.is_isolated)
             return withdrawn
-
-    def retry_blocked(self) -> None:
-        """Run the ordered items again whose rows were locked."""
-        with self._changed:
-            self._unblock()
-            self._start_ready()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` for a finished item or an error, and return whether there is one."""
@@ -120,9 +113,17 @@ class HandlerPool:
             return bool(self._finished or self._error)
 
     def take_finished(self) -> list[Item]:
-        """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded."""
+        """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded.
+
+        Items that wait behind a HELD item of their ordering key are returned as HELD too. Settle them before the next
+        `submit`, so that `consumer.worker.deferred` keeps later deliveries of the key out of the pool.
+        """
         with self._changed:
             finished, self._finished = self._finished, []
+            while self._held:
+                for successor in self._backlog.remove_key(self._held.pop()):
+                    successor.item.outcome = HELD
+                    finished.append(successor.item)
         return finished
 
     def take_error(self) -> BaseException | None:
@@ -143,12 +144,6 @@ class HandlerPool:
             self._threads.close()
 
     # --- with the lock held ---
-
-    def _unblock(self) -> None:
-        while self._blocked:
-            entry = self._blocked.pop()
-            entry.item.outcome = None
-            self._backlog.put_back(entry)
 
     def _start_ready(self) -> None:
         backlog, asynchronous = self._backlog, []
@@ -202,7 +197,8 @@ class HandlerPool:
             if error or not (item.outcome or item.was_called):  # after an error, outcomes may not be durable
                 self._backlog.put_back(entry)
             elif item.outcome is HELD and item.ordering_key is not None:
-                self._blocked.append(entry)
+                self._held.append(entry)
+                self._finished.append(item)
             else:
                 self._backlog.finish(entry)
                 self._finished.append(item)

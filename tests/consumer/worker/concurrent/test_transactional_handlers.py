@@ -110,6 +110,17 @@ def test_failures_are_retried_and_each_effect_commits_once(harness):
     assert (len(failed), harness.effects) == (20, 60)
 
 
+@pytest.mark.long
+def test_retry_that_outlasts_its_lease_causes_no_busy_loop(harness):
+    gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=0.01))
+    consumer.on("credited")(lambda event, session: gate.hold(event) if event.delivery_count > 1 else 1 / 0)
+    harness.events(1)
+    worker = harness.start(consumer, concurrency=2, claim_seconds=0.5, check_seconds=0.1)
+    eventually(lambda: gate.inside)
+    eventually(lambda: harness.count("SELECT next_attempt_at < now() - interval '0.1 s' FROM message_failures"))
+    eventually(lambda: worker._fetcher.retries.timer.due_at > time.monotonic())
+
+
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_lost_commits_and_replies_apply_each_event_once(harness, when):
     url = harness.addresses["database_url"]
