@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar, overload
 
 from consumer.handlers.dead_callback import DeadCallback
-from consumer.handlers.options import DAY_SECONDS, Order, Retry
+from consumer.handlers.options import Order, Retry
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import (
@@ -19,8 +18,9 @@ from consumer.handlers.signatures import (
     session_annotation,
     takes_session,
 )
-from outbox.envelope import MAX_NAME, QUEUE_PREFIX, Envelope, check_topic, is_queue
-from outbox.errors import InvalidEvent, SettingsError
+from consumer.handlers.validation import check_retry, check_sources, check_timeout, check_type, warn_of_pattern
+from outbox.envelope import Envelope, is_queue
+from outbox.errors import SettingsError
 from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
@@ -33,8 +33,6 @@ J = TypeVar("J", bound=Handler | Callable[[Any], object])
 W = TypeVar("W", bound=Wrapper)
 L = TypeVar("L", bound=Lifespan)
 _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
-
-_log = logging.getLogger("consumer.handlers")
 
 #: The type under which a catch-all handler is registered.
 _CATCH_ALL = "*"
@@ -107,31 +105,14 @@ class Consumer:
         if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
             raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
         self.name = name
-        for what, given in (("topics", topics), ("queues", queues)):
-            if isinstance(given, str):
-                raise SettingsError(f"{what}: must be a list of {what}, not one string")
-        topics, queues = list(topics), list(queues)
-        if topics and queues:
-            raise SettingsError(
-                f"consumer {name}: has topics or queues, not both; create another Consumer for the queues"
-            )
-        self.has_queues = bool(queues)
-        what = "queues" if queues else "topics"
-        try:
-            names = [f"{QUEUE_PREFIX}{queue}" for queue in queues] or topics
-            self.topics = tuple(dict.fromkeys(check_topic(topic) for topic in names))
-        except InvalidEvent as error:
-            raise SettingsError(f"{what}: each name {error.rule}") from None
-        if not self.topics:
-            raise SettingsError(f"consumer {name}: needs at least one topic or queue")
-        if not queues and any(map(is_queue, self.topics)):
-            raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
+        self.topics = check_sources(name, topics, queues)
+        self.has_queues = is_queue(self.topics[0])
         if start not in (None, "earliest"):
             raise SettingsError(f'start: must be "earliest" or None, got {start!r}')
-        if start and queues:
+        if start and self.has_queues:
             raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
         self.start = start
-        self.retry = self._check_retry(retry) or Retry()
+        self.retry = check_retry(self.name, retry) or Retry()
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
@@ -233,7 +214,7 @@ class Consumer:
         Raises:
             SettingsError: The consumer already has a callback, or the function or an argument is invalid.
         """
-        self._check_timeout(timeout_seconds)  # without a limit, a hanging callback would hold up the dead letter
+        check_timeout(self.name, timeout_seconds)  # without a limit, a hanging callback would hold up the dead letter
 
         def register(function: _Callback) -> _Callback:
             if self.dead_callback:
@@ -307,7 +288,7 @@ class Consumer:
         order: Order = Order.ANY,
         raw: bool = False,
     ) -> Callable[[J], J]:
-        self._check_type(type)
+        check_type(self.name, type)
         if (method == "job") != self.has_queues:
             raise SettingsError(
                 f"consumer {self.name}: {method} is for consumers of {'topics' if self.has_queues else 'queues'}"
@@ -318,10 +299,10 @@ class Consumer:
                 f"consumer {self.name}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
             )
         if timeout_seconds is not None:
-            self._check_timeout(timeout_seconds)
+            check_timeout(self.name, timeout_seconds)
         if type != _CATCH_ALL:
-            self._warn_of_pattern(type)
-        retry = self._check_retry(retry) or self.retry
+            warn_of_pattern(self.name, type)
+        retry = check_retry(self.name, retry) or self.retry
 
         def register(function: J) -> J:
             if type in self._handlers or type in self._ignored:
@@ -346,26 +327,6 @@ class Consumer:
 
         return register
 
-    def _check_timeout(self, seconds: object) -> None:
-        if not (isinstance(seconds, int | float) and 0 < seconds <= DAY_SECONDS):
-            raise SettingsError(
-                f"consumer {self.name}: timeout_seconds must be more than 0 and at most a day (86,400), is {seconds!r}"
-            )
-
-    def _warn_of_pattern(self, type: str) -> None:
-        """Warn instead of raising, because an asterisk is valid in an event type."""
-        if "*" in type:
-            _log.warning(
-                "consumer %s: %r is not a pattern and matches only events of exactly that type. Name each type, or "
-                'register a handler for "*", which receives all other types',
-                self.name, type, extra={"action": "type_pattern"},
-            )  # fmt: skip
-
-    def _check_retry(self, retry: Retry | None) -> Retry | None:
-        if retry is not None and not isinstance(retry, Retry):
-            raise SettingsError(f"consumer {self.name}: retry must be a Retry, got {retry!r}")
-        return retry
-
     def ignore(self, *types: str) -> None:
         """Acknowledge events of these types without processing them.
 
@@ -375,10 +336,10 @@ class Consumer:
             SettingsError: A type already has a handler.
         """
         for type in types:
-            self._check_type(type)
+            check_type(self.name, type)
             if type in self._handlers:
                 raise SettingsError(f"consumer {self.name}: {type!r} already has a handler")
-            self._warn_of_pattern(type)
+            warn_of_pattern(self.name, type)
             self._ignored.add(type)
 
     @property
@@ -422,7 +383,3 @@ class Consumer:
     def ignores(self, type: str) -> bool:
         """Whether events of the type are to be acknowledged without doing anything."""
         return type in self._ignored
-
-    def _check_type(self, type: str) -> None:
-        if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
-            raise SettingsError(f"consumer {self.name}: an event type has 1 to {MAX_NAME} characters, got {type!r}")

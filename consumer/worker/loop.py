@@ -14,19 +14,18 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Literal
 
 import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.processing.invocation import close_thread
 from consumer.processing.lifespan import LifespanUser
-from consumer.processing.outcomes import Outcome, ProcessingLimits
-from consumer.processing.processor import Processor
+from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.checkpoints import Checkpointer
 from consumer.worker.concurrent.dispatcher import Dispatcher
+from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
 from consumer.worker.crash_recovery import CrashRecovery
 from consumer.worker.fetcher import Fetcher
@@ -38,17 +37,12 @@ from consumer.worker.progress import ProgressReporter
 from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
-from outbox.postgres import connections
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import outage_reason
-from outbox.transport import Router, Transport
+from outbox.transport import Transport
 
 _log = logging.getLogger("consumer.worker")
-
-
-#: Maximum wait for a row that another worker has locked.
-_LOCK_WAIT_SECONDS = 2.0
 
 
 class Worker:
@@ -92,22 +86,9 @@ class Worker:
         self._consumer = consumer
         self._settings = settings
         self._lifespan = LifespanUser(consumer)
-        self._transport: Transport = transport or Router.from_url(
-            settings.redis_url.get_secret_value(),
-            prefix=settings.key_prefix,
-            timeout_seconds=settings.redis_timeout_seconds,
-            block_seconds=settings.block_seconds,
-            claim_seconds=settings.claim_seconds,
-        )
+        self._transport: Transport = transport or create_transport(settings)
         self._own_engine = engine is None
-        self._engine = engine or connections.engine(
-            settings.database_url.get_secret_value(),
-            f"consumer {consumer.name}",
-            {"prepare_threshold": _prepare_threshold(settings)},
-            pool_size=1 + (settings.handler_connections if settings.concurrency > 1 else 0),
-            max_overflow=2,  # for lease renewal and for recording a handler that cannot be interrupted
-            pool_use_lifo=True,
-        )
+        self._engine = engine or create_engine(consumer.name, settings)
         self._state = note or WorkerState.private()
         self.pulses = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
@@ -128,30 +109,13 @@ class Worker:
             self._suspect_lock,
         )
         self._subscription = subscription = Subscription(context)
-        self._sizer = BatchSizer(
-            settings.batch_size, len(self._subscription.streams), after_crash=bool(wills), jobs=consumer.has_queues
-        )
+        streams = subscription.streams
+        self._sizer = BatchSizer(settings.batch_size, len(streams), after_crash=bool(wills), jobs=consumer.has_queues)
         progress = ProgressReporter(context, self._sizer, shared=note is not None)
-        # A worker that waits for a frozen process must not appear frozen itself.
-        lock_wait = min(_LOCK_WAIT_SECONDS, settings.claim_seconds / 4)
-        limits = ProcessingLimits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds)
-        self._processor = Processor(
-            consumer,
-            self._engine,
-            settings.schema_name,
-            lock_wait,
-            limits,
-            progress.handler_running,
-            durable_commits=settings.durable_commits,
-            on_overdue=on_overdue,
-        )
+        self._processor = create_processor(context, self._engine, progress.handler_running, on_overdue)
         self._state.begin(self._name)
         self._checkpointer = Checkpointer(
-            context,
-            self._processor,
-            subscription.streams,
-            lambda: bool(self._held.running),
-            subscription.gaps_timer.trigger,
+            context, self._processor, streams, lambda: bool(self._held.running), subscription.gaps_timer.trigger
         )
         self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
         held = self._held
@@ -273,12 +237,11 @@ class Worker:
 
     def _update_heartbeat(self) -> None:
         """Update the heartbeat after an iteration, reporting any unreadable streams."""
-        if self._subscription.unreadable:
+        unreadable = self._subscription.unreadable
+        if unreadable or self._subscription.cannot_reclaim:
+            reason = f"cannot read {', '.join(unreadable)}" if unreadable else "Redis refuses to reclaim deliveries"
             self._state.heartbeat.record_progress()
-            self._state.heartbeat.record_failure(f"cannot read {', '.join(self._subscription.unreadable)}")
-        elif self._subscription.cannot_reclaim:
-            self._state.heartbeat.record_progress()
-            self._state.heartbeat.record_failure("Redis refuses to reclaim deliveries")
+            self._state.heartbeat.record_failure(reason)
         else:
             self._state.heartbeat.record_success()
 
@@ -334,11 +297,6 @@ class Worker:
         except TransportError as error:
             _log.debug("could not reclaim abandoned jobs: %s", error)
             self._redis_unavailable = self._stopping.is_set() and isinstance(error, TransportUnavailable)
-
-
-def _prepare_threshold(settings: ConsumerSettings) -> int | Literal["direct"] | None:
-    wanted = settings.prepare_threshold
-    return "direct" if wanted is None else None if wanted == "never" else wanted
 
 
 def _is_retryable(error: BaseException) -> bool:

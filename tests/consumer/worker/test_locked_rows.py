@@ -41,7 +41,7 @@ def frozen(url: str) -> Iterator[tuple[Ledger, Connection]]:
 @pytest.fixture
 def start(start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Worker]:
     """Create workers with long claims and a short lock timeout."""
-    monkeypatch.setattr("consumer.worker.loop._LOCK_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.connections._LOCK_WAIT_SECONDS", 0.05)
     return partial(start, claim_seconds=3600)
 
 

@@ -1,0 +1,62 @@
+"""Validate the arguments of `Consumer` and its decorators. Each `check_` function raises `SettingsError`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from consumer.handlers.options import DAY_SECONDS, Retry
+from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
+from outbox.errors import InvalidEvent, SettingsError
+
+_log = logging.getLogger("consumer.handlers")
+
+
+def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -> tuple[str, ...]:
+    """Return the distinct topics, or the distinct queues with their prefix."""
+    for what, given in (("topics", topics), ("queues", queues)):
+        if isinstance(given, str):
+            raise SettingsError(f"{what}: must be a list of {what}, not one string")
+    topics, queues = list(topics), list(queues)
+    if topics and queues:
+        raise SettingsError(
+            f"consumer {consumer}: has topics or queues, not both; create another Consumer for the queues"
+        )
+    try:
+        given = [f"{QUEUE_PREFIX}{queue}" for queue in queues] or topics
+        names = tuple(dict.fromkeys(check_topic(name) for name in given))
+    except InvalidEvent as error:
+        raise SettingsError(f"{'queues' if queues else 'topics'}: each name {error.rule}") from None
+    if not names:
+        raise SettingsError(f"consumer {consumer}: needs at least one topic or queue")
+    if not queues and any(map(is_queue, names)):
+        raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
+    return names
+
+
+def check_type(consumer: str, type: str) -> None:
+    if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
+        raise SettingsError(f"consumer {consumer}: an event type has 1 to {MAX_NAME} characters, got {type!r}")
+
+
+def check_timeout(consumer: str, seconds: object) -> None:
+    if not (isinstance(seconds, int | float) and 0 < seconds <= DAY_SECONDS):
+        raise SettingsError(
+            f"consumer {consumer}: timeout_seconds must be more than 0 and at most a day (86,400), is {seconds!r}"
+        )
+
+
+def check_retry(consumer: str, retry: Retry | None) -> Retry | None:
+    if retry is not None and not isinstance(retry, Retry):
+        raise SettingsError(f"consumer {consumer}: retry must be a Retry, got {retry!r}")
+    return retry
+
+
+def warn_of_pattern(consumer: str, type: str) -> None:
+    """Warn instead of raising, because an asterisk is valid in an event type."""
+    if "*" in type:
+        _log.warning(
+            "consumer %s: %r is not a pattern and matches only events of exactly that type. Name each type, or "
+            'register a handler for "*", which receives all other types',
+            consumer, type, extra={"action": "type_pattern"},
+        )  # fmt: skip

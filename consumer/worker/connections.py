@@ -1,0 +1,63 @@
+"""Create a worker's transport, engine and processor from its settings. None of them connects before its first use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import sqlalchemy
+
+from consumer.processing.outcomes import Item, ProcessingLimits
+from consumer.processing.processor import Processor
+from consumer.settings import ConsumerSettings
+from consumer.worker.context import WorkerContext
+from outbox.postgres import connections
+from outbox.transport import Router
+
+#: Maximum wait for a row that another worker has locked.
+_LOCK_WAIT_SECONDS = 2.0
+
+
+def create_transport(settings: ConsumerSettings) -> Router:
+    """Return the streams and queues at ``settings.redis_url``."""
+    return Router.from_url(
+        settings.redis_url.get_secret_value(),
+        prefix=settings.key_prefix,
+        timeout_seconds=settings.redis_timeout_seconds,
+        block_seconds=settings.block_seconds,
+        claim_seconds=settings.claim_seconds,
+    )
+
+
+def create_engine(consumer_name: str, settings: ConsumerSettings) -> sqlalchemy.Engine:
+    """Return an engine with a connection for the worker's thread and for each concurrent transactional handler."""
+    threshold = settings.prepare_threshold
+    return connections.engine(
+        settings.database_url.get_secret_value(),
+        f"consumer {consumer_name}",
+        {"prepare_threshold": "direct" if threshold is None else None if threshold == "never" else threshold},
+        pool_size=1 + (settings.handler_connections if settings.concurrency > 1 else 0),
+        max_overflow=2,  # for lease renewal and for recording a handler that cannot be interrupted
+        pool_use_lifo=True,
+    )
+
+
+def create_processor(
+    context: WorkerContext,
+    engine: sqlalchemy.Engine,
+    starting: Callable[[Sequence[Item]], None],
+    on_overdue: Callable[[], None] | None,
+) -> Processor:
+    """Return the processor of the worker's own thread. See `Processor` for the callbacks."""
+    settings = context.settings
+    # A worker that waits for a frozen process must not appear frozen itself.
+    lock_wait = min(_LOCK_WAIT_SECONDS, settings.claim_seconds / 4)
+    return Processor(
+        context.consumer,
+        engine,
+        settings.schema_name,
+        lock_wait,
+        ProcessingLimits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds),
+        starting,
+        durable_commits=settings.durable_commits,
+        on_overdue=on_overdue,
+    )
