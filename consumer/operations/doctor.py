@@ -12,6 +12,7 @@ from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import pause_times, summarize_failures
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
+from consumer.operations.connection_checks import check_connections
 from consumer.settings import ConsumerSettings
 from consumer.worker import MARGIN_SECONDS  # the worker validates retention with the same margin
 from outbox.doctor import (
@@ -54,8 +55,14 @@ _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
 _PAUSE_SHARE = 0.8
 
 
-def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None) -> list[Finding]:
-    """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding."""
+def examine(
+    consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None, *, hosted: Sequence[Consumer] = ()
+) -> list[Finding]:
+    """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding.
+
+    Args:
+        hosted: All consumers of the process, whose connections add up. Default: only `consumer`.
+    """
     examination, limits, facts = Examination(), limits or Limits(), None
     has_tables = False
     connection = examination.attempt(lambda: connect(settings, "consumer doctor"))
@@ -65,6 +72,7 @@ def examine(consumer: Consumer, settings: ConsumerSettings, limits: Limits | Non
             if facts is not None:
                 examination.add(database(facts))
                 examination.add(_settings(facts, settings))
+                examination.add(check_connections(hosted or [consumer], settings, facts))
             if (
                 facts is not None
                 and facts.transactions

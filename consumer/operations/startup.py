@@ -16,7 +16,7 @@ def examine_all(consumers: Sequence[Consumer], settings: ConsumerSettings) -> li
 
     Findings with the same code and level are merged, because startup checks report each code once.
     """
-    reports = {consumer.name: examine(consumer, settings) for consumer in consumers}
+    reports = {consumer.name: examine(consumer, settings, hosted=consumers) for consumer in consumers}
     if len(reports) == 1:
         return reports[consumers[0].name]
     groups: dict[tuple[str, str], list[Finding]] = {}

@@ -75,6 +75,8 @@ _OUTAGES: Final = frozenset({"database-unavailable", "redis-unavailable"})
 _TRANSIENT: Final = frozenset({"redis-memory", "redis-aof", "redis-snapshot", "stream-unusable", "stale-relay"})
 #: Warnings that can mean lost events, stalled streams or undetected errors.
 _UNSAFE_WARNINGS: Final = frozenset({"database-synchronous-commit", "redis-cluster", "redis-info"})
+#: Warnings that startup checks log, but that allow a strict start.
+_ADVISORY_WARNINGS: Final = frozenset({"publication", "connection-limit", "concurrency-limit"})
 
 
 def dangerous(finding: Finding) -> bool:
@@ -86,7 +88,7 @@ def dangerous(finding: Finding) -> bool:
 
 def is_advisory(finding: Finding) -> bool:
     """Return whether startup checks log the finding although it does not prevent a strict start."""
-    return finding.level == "warning" and finding.code == "publication"
+    return finding.level == "warning" and finding.code in _ADVISORY_WARNINGS
 
 
 def is_outage(finding: Finding) -> bool:

@@ -32,6 +32,7 @@ class DatabaseFacts:
         ahead_seconds: Server clock minus local clock.
         sees_sessions: The current role can see the activity of other roles.
         idle_limit_seconds: ``idle_in_transaction_session_timeout``; 0 if disabled.
+        connection_limit: The lowest of the server's, the database's and the role's limits for a non-superuser.
     """
 
     version: int
@@ -44,6 +45,7 @@ class DatabaseFacts:
     fsync: bool
     synchronous_commit: str
     idle_limit_seconds: float
+    connection_limit: int
     keeps_session: bool | None = None
 
 
@@ -87,7 +89,12 @@ def database_facts(connection: Connection) -> DatabaseFacts:
                current_setting('default_transaction_read_only')::boolean, current_setting('fsync')::boolean,
                current_setting('synchronous_commit'),
                (SELECT setting::float8 / 1000 FROM pg_catalog.pg_settings
-                WHERE name = 'idle_in_transaction_session_timeout')
+                WHERE name = 'idle_in_transaction_session_timeout'),
+               least(current_setting('max_connections')::integer
+                         - current_setting('superuser_reserved_connections')::integer
+                         - coalesce(current_setting('reserved_connections', true)::integer, 0),  -- PostgreSQL 16
+                     (SELECT nullif(datconnlimit, -1) FROM pg_catalog.pg_database WHERE datname = current_database()),
+                     (SELECT nullif(rolconnlimit, -1) FROM pg_catalog.pg_roles WHERE rolname = session_user))
         """,
         (connection.info.backend_pid, ahead),
     ).fetchone()

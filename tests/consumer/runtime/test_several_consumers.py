@@ -94,7 +94,9 @@ def test_one_worker_holds_the_suspect_lock_at_a_time() -> None:
 
 def test_startup_findings_name_their_consumer_unless_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = error("redis-eviction", "evicts", "Disable eviction.")
-    monkeypatch.setattr(startup, "examine", lambda consumer, _: [shared, error("acl", consumer.topics[0], "Grant.")])
+    monkeypatch.setattr(
+        startup, "examine", lambda consumer, _, hosted: [shared, error("acl", consumer.topics[0], "Grant.")]
+    )
     settings = ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused")
     assert startup.examine_all(CONSUMERS, settings) == [
         shared,
