@@ -56,6 +56,8 @@ class BackgroundServices:
         relay_settings: Settings of the relay. Default: read from the environment, with the servers, key prefix and
             lanes of `settings`.
         observer: Receives the measurements, for example an `outbox.metrics.Metrics`.
+        enabled: If false, the block reads no settings and starts nothing, and `is_healthy` is true. Use it in tests
+            that run the application's lifespan without servers.
 
     Raises:
         SettingsError: On entry, if a setting is invalid.
@@ -72,6 +74,7 @@ class BackgroundServices:
         settings: ConsumerSettings | None = None,
         relay_settings: RelaySettings | None = None,
         observer: Observer | None = None,
+        enabled: bool = True,
     ) -> None:
         for consumer in consumers:
             if not isinstance(consumer, Consumer):
@@ -81,6 +84,7 @@ class BackgroundServices:
         check_distinct(consumers)
         self._consumers, self._relay, self._observer = consumers, relay, observer
         self._settings, self._relay_settings = settings, relay_settings
+        self._enabled = enabled
         self._threads: _ServiceThreads | None = None
 
     @property
@@ -91,19 +95,22 @@ class BackgroundServices:
     @property
     def is_healthy(self) -> bool:
         """Whether every loop is running and none is stalled. As for ``/livez``, a server outage is not a failure."""
-        return self._threads is not None and self._threads.is_healthy()
+        return not self._enabled or (self._threads is not None and self._threads.is_healthy())
 
     def __enter__(self) -> Self:
-        self._prepare().start()
+        if self._enabled:
+            self._prepare().start()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        assert self._threads is not None
-        self._threads.shut_down()
+        if self._threads:
+            self._threads.shut_down()
         if self.error and kind is None:
             raise self.error
 
     async def __aenter__(self) -> Self:
+        if not self._enabled:
+            return self
         threads = self._prepare()
         starting = asyncio.get_running_loop().run_in_executor(None, threads.start)
         try:
@@ -121,10 +128,16 @@ class BackgroundServices:
         if self._threads and not self._threads.stopping.is_set():
             raise RuntimeError("these BackgroundServices are already running")
         settings, relay_settings = self._settings, self._relay_settings if self._relay else None
-        if settings is None:
-            settings = ConsumerSettings(**_shared_fields(relay_settings))  # type: ignore[arg-type]  # validated fields
-        if self._relay and relay_settings is None:
-            relay_settings = RelaySettings(**_shared_fields(self._settings))  # type: ignore[arg-type]  # likewise
+        try:
+            if settings is None:
+                settings = ConsumerSettings(**_shared_fields(relay_settings))  # type: ignore[arg-type]  # validated
+            if self._relay and relay_settings is None:
+                relay_settings = RelaySettings(**_shared_fields(self._settings))  # type: ignore[arg-type]  # likewise
+        except SettingsError as error:
+            error.add_note(
+                "To run the application without servers, as in tests, use BackgroundServices(enabled=False)."
+            )
+            raise
         self._threads = _ServiceThreads(self._consumers, settings, relay_settings, self._observer)
         return self._threads
 

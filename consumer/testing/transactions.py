@@ -54,7 +54,10 @@ class SessionTransactions:
         given: Any = None if handler and not handler.transactional else self._factory()
         given = given() if isinstance(given, scoped_session) else given
         if type(given).__name__.startswith("Async"):
-            raise SettingsError("session: must create a Session, not an AsyncSession; it is wrapped for async handlers")
+            raise SettingsError(
+                "session: must create a Session, not an AsyncSession; async handlers still receive an AsyncSession. "
+                'Pass a synchronous factory for the test database, such as sessionmaker(create_engine("sqlite:///t.db"))'
+            )
         self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
         self._session: Session = Session(_placeholder_engine()) if self._is_stand_in else given
         self._has_own_work = self._session.in_transaction()

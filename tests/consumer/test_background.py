@@ -240,6 +240,22 @@ def test_uninterruptible_handler_suspends_its_consumer_instead_of_exiting(
         eventually(lambda: shop.sales() == 1 and services.is_healthy)
 
 
+def test_disabled_services_need_no_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DATABASE_URL", "sqlite://")
+    consumer = Consumer("shop", topics=["orders"])
+    services = BackgroundServices(consumer, enabled=False)
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+        async with services:
+            yield
+
+    with TestClient(FastAPI(lifespan=lifespan)), services:
+        assert (services.is_healthy, services.error, service_threads()) == (True, None, [])
+    with pytest.raises(SettingsError, match="enabled=False"), BackgroundServices(consumer):
+        pass
+
+
 def test_invalid_arguments_are_refused() -> None:
     wallet = Consumer("wallet", topics=["a"])
     with pytest.raises(SettingsError):

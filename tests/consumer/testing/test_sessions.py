@@ -145,7 +145,7 @@ def test_unusable_sessions_are_rejected(wallet: Consumer, engine: sa.Engine) -> 
     wallet.on("raw", raw=True)(lambda event, connection: None)
     with pytest.raises(SettingsError, match="raw=True.*psycopg"):
         Rehearsal(wallet, lambda: Session(engine)).deliver(event("raw"))
-    with pytest.raises(SettingsError, match="not an AsyncSession"):
+    with pytest.raises(SettingsError, match=r"not an AsyncSession.*sessionmaker\(create_engine"):
         Rehearsal(wallet, AsyncSession).deliver(event())
     nowhere = sa.create_engine("sqlite:////nowhere/at/all")
     with pytest.raises(SettingsError, match="session: cannot begin a transaction"):
