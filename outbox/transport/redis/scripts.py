@@ -25,7 +25,7 @@ class Script:
     def of(cls, *names: str, flags: str = "") -> Script:
         """Concatenate the named Lua files of this package, with optional Redis 7.0 script flags."""
         text = (f"#!lua flags={flags}\n" if flags else "") + "".join(
-            (files("outbox.transport") / f"{name}.lua").read_text() for name in names
+            (files("outbox.transport") / f"{name}.lua").read_text(encoding="utf-8") for name in names
         )
         script = cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest(), names[-1])
         LOADED[script.name] = script
