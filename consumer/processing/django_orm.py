@@ -111,11 +111,13 @@ class AliasFinder:
 
         our_identity, our_path = identify(raw)
         aliases: dict[str, AliasConfig | None] = {}
+        has_database = False
         for alias in connections:
             try:
                 probe = connections.create_connection(alias)
             except ImproperlyConfigured:  # its driver is not installed, so handlers cannot use it either
                 continue
+            has_database |= probe.settings_dict["ENGINE"] != "django.db.backends.dummy"  # for an empty DATABASES
             if probe.vendor != "postgresql":
                 continue
             try:
@@ -139,6 +141,12 @@ class AliasFinder:
             "Django databases that join handlers' transactions: %s",
             ", ".join(filter(aliases.get, aliases)) or "none", extra={"action": "django_joined"},
         )  # fmt: skip
+        if has_database and not aliases:
+            _log.warning(
+                "no entry of Django's DATABASES is the consumer's database (%r at %s:%s), so ORM writes in handlers "
+                "commit separately and a retry repeats them; set DATABASE_URL to Django's PostgreSQL database",
+                raw.info.dbname, raw.info.host, raw.info.port, extra={"action": "django_mismatch"},
+            )  # fmt: skip
         if all(config.search_path == our_path for config in aliases.values() if config):
             return {alias: config and AliasConfig(config.adapters) for alias, config in aliases.items()}
         return aliases

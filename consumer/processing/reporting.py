@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
+from consumer.processing.advice import advice_for
 from consumer.processing.errors import brief
 from consumer.processing.outcomes import (
     CRASH_REASONS,
@@ -38,6 +39,7 @@ class Reporter:
         self._consumer, self._limits = consumer, limits
         self._failures, self._dead_letters = RepeatLimiter(_INDIVIDUAL_FAILURES), RepeatLimiter(float("inf"))
         self._unknown_types: set[str] = set()
+        self._advice_given: set[str] = set()
         self._held_logged_at = float("-inf")
 
     def committed(self, items: Iterable[Item]) -> None:
@@ -56,6 +58,8 @@ class Reporter:
             elif item.outcome is DUPLICATE and item.failure and item.failure.cause is Cause.EVENT:
                 text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
                 _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
+            if item.failure:
+                self._advise(item.failure.error)
 
     def summarize(self, immediately: bool = False) -> None:
         """Log the number of failures that were not logged individually."""
@@ -102,6 +106,11 @@ class Reporter:
         then = "its consumer is suspended until it returns" if exit_code is None else f"exiting with code {exit_code}"
         text = f"the handler of %s exceeded timeout_seconds and cannot be interrupted; {then}"
         _log_event(logging.CRITICAL, "handler_overdue", text, item)
+
+    def _advise(self, error: BaseException) -> None:
+        if (advice := advice_for(error)) and advice not in self._advice_given:
+            self._advice_given.add(advice)
+            _log.warning("consumer %s: %s", self._consumer.name, advice, extra={"action": "handler_advice"})
 
     def _callback_failed(self, item: Item, failure: Failure) -> None:
         result = "the dead letter is kept without its writes" if item.outcome is DEAD else "it is retried"

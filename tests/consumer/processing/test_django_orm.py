@@ -236,3 +236,14 @@ def test_async_orm_and_session_overlap_on_one_connection(bank):
 
     assert bank.run(handle, handle) == ["retry", "applied"]
     assert (len(customers(bank)), len(bank.notes)) == (5, 5)
+
+
+@pytest.mark.parametrize(("engine", "warnings"), [("postgresql", 1), ("sqlite3", 1), ("dummy", 0), (None, 0)], ids=str)
+def test_warning_when_no_database_joins(bank, engine, warnings, empty_database_url, monkeypatch, caplog):
+    if engine:
+        name = empty_database_url.rpartition("/")[2].partition("?")[0]
+        changes = {"ENGINE": f"django.db.backends.{engine}", "NAME": name}
+        monkeypatch.setitem(connections.settings, "default", connections.settings["default"] | changes)
+
+    assert bank.run(*[lambda event, session: None] * 2) == ["applied"] * 2
+    assert [getattr(entry, "action", "") for entry in caplog.records].count("django_mismatch") == warnings

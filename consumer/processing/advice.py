@@ -1,0 +1,35 @@
+"""Suggest the fix for other libraries' errors that indicate a missing integration step."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_OTHER_LOOP: Final = (
+    "the handler used an async client, engine or lock that belongs to another event loop, such as FastAPI's. Async "
+    "handlers have their own loop: create their clients in Consumer.lifespan, and use the session that they receive"
+)
+_NO_APP_CONTEXT: Final = (
+    "the handler needs a Flask app context. With Flask-SQLAlchemy, call consumer.flask.init_app(consumer, app) when "
+    "the module that you run is imported; in a context that you push yourself, db.session is outside the event's "
+    "transaction. Otherwise return app.app_context() from Consumer.around"
+)
+#: asyncio and Flask raise a plain RuntimeError, so only the message identifies the cause.
+_BY_MESSAGE: Final = {
+    "bound to a different event loop": _OTHER_LOOP,
+    "attached to a different loop": _OTHER_LOOP,
+    "Working outside of application context": _NO_APP_CONTEXT,
+}
+
+
+def advice_for(error: BaseException) -> str | None:
+    """Return the fix for a handler's error or one of its causes, if it is known."""
+    seen = set[int]()
+    link: BaseException | None = error
+    while link is not None and id(link) not in seen:
+        seen.add(id(link))
+        if type(link) is RuntimeError and link.args and isinstance(message := link.args[0], str):
+            for fragment, advice in _BY_MESSAGE.items():
+                if fragment in message:
+                    return advice
+        link = link.__context__ if link.__cause__ is None else link.__cause__
+    return None
