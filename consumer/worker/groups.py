@@ -63,7 +63,7 @@ class GroupRunner:
             return Counter()
         return self._run_group()
 
-    def suspend(self) -> None:
+    def suspend(self, error: Exception) -> None:
         """Do nothing: no handler starts between steps."""
 
     def stop_starting(self) -> list[Delivery]:

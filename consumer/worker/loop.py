@@ -264,7 +264,7 @@ class Worker:
             self._redis_unavailable = False
             return self._iterate()
         except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
-            self._runner.suspend()
+            self._runner.suspend(error)
             self._redis_unavailable = isinstance(error, TransportUnavailable)
             self._checkpointer.timer.trigger()  # either server may come back with an earlier state
             if isinstance(error, StaleConsumer):

@@ -11,6 +11,7 @@ import math
 import time
 import uuid
 from collections import Counter
+from contextlib import suppress
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.processor import Processor
@@ -83,9 +84,15 @@ class Dispatcher:
             self._stopping.wait(_ACCUMULATE_SECONDS)
         return counts
 
-    def suspend(self) -> None:
-        """Start no handler until the next `step`."""
+    def suspend(self, error: Exception) -> None:
+        """Start no handler until the next `step`, because of an outage.
+
+        Finished jobs are recorded without Redis. Otherwise their claims would expire and other workers repeat them.
+        """
         self._pool.suspend()
+        if isinstance(error, TransportError):
+            with suppress(DatabaseUnavailable):
+                self._record()
 
     def stop_starting(self) -> list[Delivery]:
         """Start no handler again, and return the deliveries that have started. Thread-safe."""
@@ -205,13 +212,17 @@ class Dispatcher:
             self._forget(items)
             self._held.release([item.delivery for item in items])
 
+    def _record(self) -> None:
+        """Collect the finished items, and store the outcomes of those that ran without a transaction."""
+        self._finished = [*self._finished, *self._pool.take_finished()]
+        if called := [item for item in self._finished if item.was_called]:
+            self._processor.run_items(called)
+
     def _settle(self) -> Counter[Outcome]:
         """Record and acknowledge the finished items, then raise any error of the pool."""
-        self._finished = [*self._finished, *self._pool.take_finished()]
+        self._record()
         counts = Counter[Outcome]()
         if items := self._finished:
-            if called := [item for item in items if item.was_called]:
-                self._processor.run_items(called)
             self._finished = []
             self._forget(items)
             started, self._settled_at = self._settled_at, time.monotonic()

@@ -133,6 +133,22 @@ def test_outcome_survives_a_lost_commit_or_reply(harness, concurrency, when):
     assert [harness.queues.job("mail", job.id).result for job in jobs] == [b"%d" % n for n in range(12)]
 
 
+def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
+    """Their claims expire meanwhile, so only the ledger keeps another worker from repeating them."""
+    url, first, second = harness.addresses["redis_url"], harness.gate(), harness.gate()
+    consumer = mailer(first)
+    consumer.job("later")(second.hold)
+    harness.jobs(1)
+    harness.jobs(1, "later")
+    with Proxy(port_of(url)) as proxy:
+        worker = harness.start(consumer, concurrency=4, redis_url=through(proxy, url))
+        eventually(lambda: first.inside and second.inside)
+    eventually(lambda: worker._redis_unavailable)
+    for recorded, gate in enumerate((first, second), 1):
+        gate.open()
+        eventually(lambda recorded=recorded: harness.outcomes() == {"applied": recorded})
+
+
 @any_concurrency
 def test_running_retry_keeps_its_lease(harness, concurrency):
     gate, consumer = harness.gate(), Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=0.01))
