@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from flask import Flask, appcontext_pushed, has_app_context
+from flask import Flask, appcontext_pushed, g, has_app_context
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.session import Session as ExtensionSession
 from sqlalchemy import Connection, Engine
@@ -153,6 +153,11 @@ class _AppBinding:
                 elif sessions.get(key) is self.session:
                     del sessions[key]
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the call's app context is the current one. It remains so in threads and tasks that outlive it."""
+        return has_app_context() and g == self._context.g
+
     def join(self) -> None:
         """Bind the app context that was just pushed."""
         registry = self.scoped.registry
@@ -164,14 +169,20 @@ class _AppBinding:
 
 
 class _SessionFactory:
-    """Returns the handler's Session again after ``db.session.remove()``."""
+    """Returns the handler's Session again after ``db.session.remove()``, and refuses a new one after the call."""
 
     def __init__(self, scoped: scoped_session[Any], create: Callable[[], Session]) -> None:
         self._scoped, self._create = scoped, create
 
     def __call__(self) -> Any:
         binding = _current.get()
-        return binding.session if binding and binding.is_open and binding.scoped is self._scoped else self._create()
+        if binding is None or binding.scoped is not self._scoped:
+            return self._create()
+        if binding.is_open:
+            return binding.session
+        if binding.is_current:  # a new Session would commit work that the event's retry repeats
+            raise HandlerMisuse("db.session was used by a thread or task after its handler had ended")
+        return self._create()
 
 
 def _on_push(_app: Flask, **_: object) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -18,6 +19,7 @@ from consumer.processing import other_connections
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job, SettingsError, record
+from outbox.errors import HandlerMisuse
 from outbox.testing import capture
 from tests.support.bank import ADD_NOTE, Bank, delivery
 
@@ -109,6 +111,32 @@ def test_async_handler_shares_the_session(bank, app):
         assert event.payload
 
     assert (run(bank, app, handle, handle), bank.notes) == (["retry", "applied"], ["1", "nested"])
+
+
+def test_thread_that_outlives_a_failed_handler_cannot_commit(bank, app):
+    """Its commit would be separate from the event's, and the retry would repeat it."""
+    has_started, has_failed, errors = threading.Event(), threading.Event(), queue.SimpleQueue()
+
+    def slow_service():
+        has_started.set()
+        has_failed.wait()
+        try:
+            add_note("late")
+        except HandlerMisuse as error:
+            errors.put(error)
+        else:
+            errors.put(None)
+
+    async def fail():
+        await asyncio.to_thread(has_started.wait)
+        raise LookupError
+
+    async def handle(event, session):
+        await asyncio.gather(asyncio.to_thread(slow_service), fail())
+
+    assert run(bank, app, handle) == ["retry"]
+    has_failed.set()
+    assert (type(errors.get(timeout=60)), bank.notes) == (HandlerMisuse, [])
 
 
 def test_teardown_functions_run_in_the_transaction(bank, app):
