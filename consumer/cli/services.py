@@ -29,6 +29,7 @@ from outbox.cli.commands import (
     service_lifecycle,
 )
 from outbox.cli.targets import split_target
+from outbox.errors import SettingsError
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health
 from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
@@ -83,8 +84,7 @@ def run(
     if reload or reload_dir:
         for target in targets:
             split_target(target)
-        drain_seconds = ConsumerSettings().drain_seconds  # saving a file cannot correct a missing variable
-        run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], drain_seconds)
+        run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], _drain_seconds())
         return
     consumers = [load_or_report(target) for target in targets]
     check_distinct(consumers)
@@ -101,6 +101,14 @@ def run(
         _run_in_process(consumers, settings)
     for consumer in consumers:
         _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
+
+
+def _drain_seconds() -> float:
+    """Return the drain time before the application is imported, which may set variables with ``load_dotenv()``."""
+    try:
+        return ConsumerSettings().drain_seconds
+    except SettingsError:  # the child reports it if it persists
+        return float(ConsumerSettings.model_fields["drain_seconds"].default)
 
 
 def _forwarded_options(context: typer.Context) -> Iterator[str]:

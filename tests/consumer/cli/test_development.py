@@ -10,8 +10,9 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 from dotenv import dotenv_values
+from typer.testing import CliRunner
 
-from consumer.cli import reloading
+from consumer.cli import app, reloading, services
 from outbox import record
 from outbox.errors import SettingsError
 from tests.support.consumer_harness import ConsumerHarness, credit
@@ -41,6 +42,16 @@ def test_reload_without_watchfiles_names_the_extra(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(reloading, "stop_on_signals", lambda stop: None)
     with pytest.raises(SettingsError, match=r"\[reload\]"):
         reloading.run_with_reload(["shop:wallet"], [], 1)
+
+
+def test_reload_lets_the_application_load_its_own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The application may call ``load_dotenv()`` on import, which only the child does."""
+    children: list[list[str]] = []
+    monkeypatch.delenv("REDIS_URL", raising=False)
+    monkeypatch.setattr(services, "configure_logging", lambda *_: None)
+    monkeypatch.setattr(services, "run_with_reload", lambda arguments, *_: children.append(arguments))
+    assert CliRunner().invoke(app, ["run", "shop:wallet", "--reload"]).exit_code == 0
+    assert [arguments[-1] for arguments in children] == ["shop:wallet"]
 
 
 @pytest.mark.long
