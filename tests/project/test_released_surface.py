@@ -1,7 +1,8 @@
 """Programs, dashboards and alerts written for a release keep working.
 
-`released/api.txt` lists each released callable with its parameters and each command with its options.
-`released/names.json` lists the other released names. Add to both files at each release, and never remove an entry.
+`released/api.txt` lists each public callable with its parameters and each command with its options. Add to it with each
+new public name, because the API reference is generated from it.
+`released/names.json` lists the other released names. Add to it at each release. Never remove an entry from either file.
 Its Redis keys and JSON fields come from running `tests.support.released_scenario` with the release's packages.
 """
 
@@ -17,6 +18,7 @@ import pytest
 import typer
 
 import consumer.tables
+import outbox.errors
 import outbox.tables
 from consumer.dashboard.app import create_app
 from consumer.settings import ConsumerSettings
@@ -61,6 +63,21 @@ def test_command_accepts_its_released_options(name):
     for word in path:
         command = command.commands[word]
     assert set(API[name]) <= {"--help", *(option for each in command.params for option in each.opts)}
+
+
+def test_exported_and_documented_names_are_listed():
+    """The API reference declares every name internal that `api.txt` omits."""
+    modules = ("outbox", "outbox.testing", "consumer", "consumer.background", "consumer.flask", "consumer.testing")
+    names = {f"{module}:{name}" for module in modules for name in pkgutil.resolve_name(module).__all__}
+    names |= {f"outbox.errors:{name}" for name, value in vars(outbox.errors).items() if inspect.isclass(value)}
+    methods = ("on", "on_batch", "job", "on_dead", "around", "lifespan", "ignore")
+    names |= {f"consumer:Consumer.{name}" for name in methods}
+    manual = "".join(page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
+    for module, imported in re.findall(r"^ *from ((?:outbox|consumer)\b[\w.]*) import ([\w, ]+)", manual, re.MULTILINE):
+        names |= {f"{module}:{name.split()[0]}" for name in imported.split(",")}
+    names |= {":".join(found) for found in re.findall(r"^::: ([\w.]+)\.(\w+)$", manual, re.MULTILINE)}
+    submodules = {name.partition(":")[0] for name in API}
+    assert {name for name in names - API.keys() if name.replace(":", ".") not in submodules} == set()
 
 
 def test_released_loggers_exist(sources):
