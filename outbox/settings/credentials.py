@@ -7,7 +7,7 @@ import os
 import pkgutil
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -66,7 +66,7 @@ class CredentialSource:
     variable: str
     file: str | None = None
     callback: PasswordCallback | str | None = None
-    _last_valid: Mapping[str, Any] | None = None
+    _last_valid: Mapping[str, Any] | None = field(default=None, repr=False)
     _warned: bool = False
 
     def reread(self, parse: Callable[[str], Mapping[str, Any]]) -> Mapping[str, Any] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal
 from urllib.parse import unquote, urlsplit
@@ -62,10 +62,10 @@ class RedisAddress:
     """
 
     kind: Literal["server", "cluster", "sentinel"]
-    options: dict[str, Any]
+    options: dict[str, Any] = field(repr=False)
     hosts: tuple[Host, ...] = ()
     service: str = ""
-    sentinel_options: dict[str, Any] | None = None
+    sentinel_options: dict[str, Any] | None = field(default=None, repr=False)
 
     @classmethod
     @lru_cache(maxsize=8)  # `_checked` takes milliseconds, and worker restarts must be fast

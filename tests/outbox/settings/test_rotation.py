@@ -17,6 +17,8 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError, TransportUnavailable
 from outbox.postgres import connections
 from outbox.settings import RelaySettings, address_from_environment, database_url_from_environment
+from outbox.settings.credentials import CredentialSource
+from outbox.settings.redis_url import RedisAddress
 from outbox.text.redaction import redact
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.servers import answer
@@ -130,3 +132,13 @@ def test_redis_reconnects_with_the_current_password(
                 user = answer(client, "", (b"ACL", b"WHOAMI"))
             assert (user, redact(current)) == (b"app", "***")
     assert redact(passwords[0]) == passwords[0], "expired tokens must not accumulate"
+
+
+def test_reprs_omit_the_password(tmp_path: Path) -> None:
+    """Error trackers record the repr of each local variable in a traceback."""
+    file = tmp_path / "url"
+    file.write_text("redis://app:Secret-1@127.0.0.1:1")
+    source = CredentialSource("REDIS_URL", str(file))
+    assert source.reread(lambda url: RedisAddress.parse(url).options)
+    sentinel = RedisAddress.parse("redis+sentinel://127.0.0.1:1/main?sentinel_password=Secret-1")
+    assert "Secret-1" not in repr([source, RedisAddress.parse(file.read_text()), sentinel])
