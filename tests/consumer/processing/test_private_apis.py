@@ -1,4 +1,4 @@
-"""Undocumented library attributes that processing depends on. Each test names the module to update if it fails."""
+"""Undocumented library attributes that the packages depend on. Each test names the module to update if it fails."""
 
 import json
 import logging
@@ -6,7 +6,8 @@ import logging
 import psycopg
 import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
-from sqlalchemy.orm import Session
+from django.db.transaction import Atomic
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 
 def test_psycopg_lock_used_by_guard(database_url: str) -> None:
@@ -44,3 +45,20 @@ def test_django_run_on_commit_used_by_django_orm() -> None:
     wrapper.in_atomic_block = True
     wrapper.on_commit(print)
     assert [entry[1] for entry in wrapper.run_on_commit] == [print]
+
+
+def test_sqlalchemy_scoped_registry_used_by_sessions_and_flask() -> None:
+    scoped, session = scoped_session(sessionmaker(), scopefunc=lambda: "key"), Session()
+    scoped.registry.createfunc = lambda: session
+    assert scoped() is session
+    assert scoped.registry.registry == {scoped.registry.scopefunc(): session}
+
+
+def test_sqlalchemy_flushing_flag_used_by_drivers() -> None:
+    """`drivers.flush` reads it with a default, so a rename would not raise there."""
+    assert vars(Session())["_flushing"] is False
+
+
+def test_django_testcase_flag_used_by_trackers() -> None:
+    """`DjangoTracker` reads it with a default, so a rename would not raise there."""
+    assert vars(Atomic("default", savepoint=True, durable=False))["_from_testcase"] is False
