@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
-import secrets
-import socket
 import threading
 
 from consumer.handlers import Consumer
 from consumer.runtime.shutdown import try_release
+from consumer.runtime.threads import with_unique_name
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.telemetry import Observer
@@ -61,11 +59,9 @@ class HostedWorker:
             self.worker.stop()
 
     def _create(self) -> Worker:
-        # The processes of a web server share their settings, so a configured name is only a prefix.
-        name = f"{self._settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         return Worker(
             self._consumer,
-            self._settings.model_copy(update={"process_name": name}),
+            with_unique_name(self._settings),
             observer=self._observer,
             suspect_lock=self._suspect_lock,
             on_overdue=self._abandon,

@@ -19,6 +19,12 @@ from outbox.telemetry import Observer
 _log = logging.getLogger("consumer")
 
 
+def with_unique_name(settings: ConsumerSettings) -> ConsumerSettings:
+    """Make the configured process name a prefix, for processes that share their settings."""
+    name = f"{settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+    return settings.model_copy(update={"process_name": name})
+
+
 class WorkerPool:
     """Runs one worker per consumer, with the lifecycle methods of `Worker`.
 
@@ -34,12 +40,11 @@ class WorkerPool:
     ) -> None:
         self._settings = settings
         self.pulses = heartbeats(slots)
-        name = f"{settings.process_name or socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
-        suspect_lock = threading.Lock()
+        worker_settings, suspect_lock = with_unique_name(settings), threading.Lock()
         self._workers = [
             Worker(
                 slot.consumer,
-                settings.model_copy(update={"process_name": name}),
+                worker_settings,
                 observer=observer,
                 note=slot.state,
                 wills=slot.crashes,
