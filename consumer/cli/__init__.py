@@ -4,6 +4,7 @@
 * `setup`: ``migrate`` and ``roles``.
 * `services`: ``run``. `reloading`: its ``--reload`` option.
 * `monitoring`: ``status``, ``waiting`` and ``doctor``.
+* `pauses`: ``pause`` and ``resume``.
 * `recovery`: ``reconcile``, ``adopt`` and ``forget``.
 * `dead_letters`, `jobs`: the subcommands of ``dead`` and ``jobs``.
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.

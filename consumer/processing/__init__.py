@@ -15,6 +15,8 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `runner`: runs the units and recovers from failed transactions.
 * `transactions`, `pipeline`: the group's transactions, and several statements per round trip.
 * `bookkeeping`: writes ledger rows, versions, retries and dead letters.
+* `key_order`: the `Order.KEY` keys that cannot advance.
+* `direct_jobs`: checks and records jobs without a transaction.
 * `on_dead`: commits a dead letter together with the consumer's callback.
 * `invocation`, `without_transaction`, `calls`, `timeouts`: one handler call, its wrapper and its timeout.
 * `event_loop`, `async_calls`: the process's event loop, and timeouts on it.

@@ -6,4 +6,5 @@
 - `forwarding`: send their measurements to the process that serves metrics.
 - `hosted`: a worker inside an application's process.
 - `shutdown`: the drain deadline.
+- `monkey_patching`: detect gevent and eventlet.
 """
