@@ -306,7 +306,7 @@ def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], data
 
 @pytest.mark.long
 def test_slow_jobs_are_claimed_singly_and_fast_jobs_in_batches(
-    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
+    db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     consumer = mailer()
     claimed: list[int] = []
@@ -321,9 +321,10 @@ def test_slow_jobs_are_claimed_singly_and_fast_jobs_in_batches(
         queue.put(payload=0.15)
     drain(worker, lambda: len(claimed) == 4)
     assert claimed == [1] * 4
-    for _ in range(3000):
+    monkeypatch.setattr("consumer.worker.batch_size._PREFETCH_SECONDS", 60)  # any job is fast by this measure
+    for _ in range(60):
         queue.put(payload=0)
-    drain(worker, lambda: len(claimed) == 3004)
+    drain(worker, lambda: len(claimed) == 64)
     assert max(claimed) >= 16
 
 

@@ -120,8 +120,8 @@ def test_o_40_deliveries_of_a_killed_process_are_reclaimed(
     ids = send(site, *["credited"] * 5)
     options = ("consumer", "run", "shop:wallet", *CONCURRENCY[concurrency])
     first = site.run(*options, REGISTRATION=registration)
-    # Each worker fetches one job until it has measured their duration.
-    held = 5 if registration != "jobs" else 1 if concurrency == "serial" else 2
+    # Until it has measured their duration, a worker fetches one job, and with threads one delivery, per handler.
+    held = 2 if concurrency == "threads" else 5 if registration != "jobs" else 1 if concurrency == "serial" else 2
     eventually(lambda: site.pending() == held and site.starts.read_text())
     pids = [first.pid, *children(first)]
     for pid in pids:  # the supervisor first, or it would recover its children's deliveries
