@@ -20,7 +20,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `on_dead`: commits a dead letter together with the consumer's callback.
 * `invocation`, `without_transaction`, `calls`, `timeouts`: one handler call, its wrapper and its timeout.
 * `event_loop`, `async_calls`: the process's event loop, and timeouts on it.
-* `async_transaction`, `async_session`, `suspension`: async handlers in a transaction.
+* `async_transaction`, `async_session`, `async_savepoints`, `suspension`: async handlers in a transaction.
 * `lifespan`: the consumer's start-up and shutdown code.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
 * `django_orm`: makes Django's ORM join the transaction.

@@ -27,6 +27,7 @@ from sqlalchemy.orm import Session, scoped_session
 from consumer.handlers import Registered
 from consumer.processing import sessions, timeouts
 from consumer.processing.async_calls import AsyncCall
+from consumer.processing.async_savepoints import SavepointTracker
 from consumer.processing.calls import Contained
 from consumer.processing.event_loop import is_on_loop, process_loop, run_in_this_thread
 from consumer.processing.suspension import SuspendableSteps
@@ -61,14 +62,20 @@ class _HandlerSteps(SuspendableSteps):
 
     def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
         call = self._call
-        with sessions.ScopedBinding(call.scoped, call.session) if call.scoped and not call.ended else nullcontext():
-            return super()._advance(resume, value)
+        with (
+            sessions.ScopedBinding(call.scoped, call.session) if call.scoped and not call.ended else nullcontext(),
+            call.savepoints.step(self) if call.savepoints and not call.ended else nullcontext(),
+        ):
+            awaited = super()._advance(resume, value)
+        if call.savepoints and not call.ended:  # this step may have created the tracker
+            call.savepoints.register(self)
+        return awaited
 
     def _resume(self, resume: Callable[[Any], Any], value: Any) -> Any:
         call = self._call
         try:
             if self.owned and call.flushes:
-                call.take_turn()
+                call.wait_for_turn()
                 if error := self.take_cancellation():
                     resume, value = self._coroutine.throw, error
             return super()._resume(resume, value)
@@ -102,6 +109,7 @@ class TransactionCall(AsyncCall):
         self._requests: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._canceller: _StatementCanceller | None = None
         self.flushes = 0
+        self.savepoints: SavepointTracker | None = None  # created with the first task
 
     # --- worker thread ---
 
@@ -170,7 +178,8 @@ class TransactionCall(AsyncCall):
         """Await a handler, and cancel the tasks that it has left running.
 
         Raises:
-            HandlerMisuse: There were such tasks. Their work would be missing from the transaction.
+            HandlerMisuse: There were such tasks, or a savepoint discarded another task's work. Either way, work would
+                be missing from the transaction.
         """
         try:
             result = await call()
@@ -191,13 +200,20 @@ class TransactionCall(AsyncCall):
                 f"the handler has left {len(left)} of its tasks running, which were cancelled: await them, use a "
                 "TaskGroup, or start long-lived tasks in the consumer's lifespan"
             )
+        if self.savepoints:
+            self.savepoints.check()
         return result
 
     def owned_tasks(self) -> list[asyncio.Task[Any]]:
         return [task for task, steps in self._tasks.items() if steps.owned and not task.done()]
 
     def take_turn(self, *, cancellable: bool = False) -> None:
-        """Wait until the running task has the Session."""
+        """Wait until the running task has the Session, and record that it uses it."""
+        self.wait_for_turn(cancellable=cancellable)
+        if self.savepoints:
+            self.savepoints.record_work(self.running)
+
+    def wait_for_turn(self, *, cancellable: bool = False) -> None:
         steps = self.running
         if self.ended or (steps is None and (self._turns or _current.get() is not self)):
             raise HandlerMisuse(_FOREIGN_USE)
@@ -270,6 +286,8 @@ class TransactionCall(AsyncCall):
         if self.ended or not asyncio.iscoroutine(coroutine):
             return asyncio.Task(coroutine, **options)
         steps = _HandlerSteps(self, coroutine, owned=self._is_application(sys._getframe(1)))
+        self.savepoints = self.savepoints or SavepointTracker(self.session)
+        self.savepoints.task_started(steps, self.running)
         task = asyncio.Task(steps, **options)
         self._tasks[task] = steps
         task.add_done_callback(self._tasks.pop)
