@@ -16,8 +16,8 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 
 from consumer.handlers import Consumer
-from consumer.handlers.registry import Wrapper
 from consumer.handlers.session_config import SessionConfig
+from consumer.handlers.table import Wrapper
 from consumer.processing.calls import Wrapped
 from consumer.processing.sessions import HandlerSession, before_commit, is_select, mark_committed
 from outbox.errors import HandlerMisuse, SettingsError

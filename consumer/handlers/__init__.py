@@ -1,6 +1,7 @@
 """Define a `Consumer` and its handlers.
 
-* `registry`: `Consumer` and its registered handlers.
+* `registry`: `Consumer`.
+* `table`: its handlers by event type.
 * `options`: `Order`, `Retry` and `Execute`.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.
@@ -12,7 +13,8 @@
 
 from consumer.handlers.dead_callback import FailureDetails
 from consumer.handlers.options import Execute, Order, Retry
-from consumer.handlers.registry import Consumer, Handler, Registered
+from consumer.handlers.registry import Consumer, Handler
 from consumer.handlers.retry_later import RetryLater
+from consumer.handlers.table import Registered
 
 __all__ = ["Consumer", "Execute", "FailureDetails", "Handler", "Order", "Registered", "Retry", "RetryLater"]

@@ -4,27 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar, overload
 
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
-from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import (
-    check_context_function,
-    is_asynchronous,
-    payload_of,
-    session_annotation,
-    takes_session,
-)
+from consumer.handlers.signatures import check_context_function
+from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.validation import check_retry, check_sources, check_timeout, check_type, warn_of_pattern
-from outbox.envelope import Envelope, is_queue
+from outbox.envelope import is_queue
 from outbox.errors import SettingsError
 from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
-Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]]
 Lifespan = Callable[
     [], Iterator[object] | AsyncIterator[object] | AbstractContextManager[object] | AbstractAsyncContextManager[object]
 ]
@@ -33,40 +25,6 @@ J = TypeVar("J", bound=Handler | Callable[[Any], object])
 W = TypeVar("W", bound=Wrapper)
 L = TypeVar("L", bound=Lifespan)
 _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
-
-#: The type under which a catch-all handler is registered.
-_CATCH_ALL = "*"
-
-
-@dataclass(frozen=True, slots=True)
-class Registered:
-    """A handler and its options.
-
-    Attributes:
-        payload: The payload type from its annotation.
-        transactional: False for a job handler that takes only the job.
-        around: The consumer's wrapper.
-    """
-
-    function: Callable[..., object]
-    order: Order = Order.ANY
-    raw: bool = False
-    batch: bool = False
-    retry: Retry = field(default_factory=Retry)
-    timeout_seconds: float | None = None
-    asynchronous: bool = False
-    payload: Payload | None = None
-    session: SessionConfig = field(default_factory=SessionConfig)
-    transactional: bool = True
-    around: Wrapper | None = None
-
-    def typed(self, event: Envelope) -> Envelope:
-        """Return the event with its payload converted to the annotated type.
-
-        Raises:
-            PayloadMismatch: The payload does not match that type.
-        """
-        return self.payload.typed(event) if self.payload else event
 
 
 class Consumer:
@@ -116,8 +74,7 @@ class Consumer:
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
-        self._handlers: dict[str, Registered] = {}
-        self._ignored: set[str] = set()
+        self._table = HandlerTable(name)
         self.dead_callback: DeadCallback | None = None
 
     def on(
@@ -248,9 +205,7 @@ class Consumer:
     def set_session_config(self, config: SessionConfig) -> None:
         """Apply `config` and the wrapper to all handlers. Internal; call it before any worker starts."""
         self.session_config = config
-        for type, handler in self._handlers.items():
-            session = config.with_class(session_annotation(handler.function))
-            self._handlers[type] = replace(handler, session=session, around=config.wrap(self.wrapper))
+        self._table.configure(config, self.wrapper)
         if self.dead_callback:
             self.dead_callback.set_session_config(config)
 
@@ -300,29 +255,13 @@ class Consumer:
             )
         if timeout_seconds is not None:
             check_timeout(self.name, timeout_seconds)
-        if type != _CATCH_ALL:
+        if type != CATCH_ALL:
             warn_of_pattern(self.name, type)
         retry = check_retry(self.name, retry) or self.retry
 
         def register(function: J) -> J:
-            if type in self._handlers or type in self._ignored:
-                raise SettingsError(f"consumer {self.name}: {type!r} already has a handler or is ignored")
-            try:
-                transactional = method != "job" or takes_session(function)
-                if raw and not transactional:
-                    raise SettingsError("takes only the job, so raw=True has no effect: take (job, connection)")
-                asynchronous = is_asynchronous(function, raw, transactional)
-                payload = payload_of(function, method == "on_batch", transactional)
-            except SettingsError as error:
-                name = getattr(function, "__qualname__", function)
-                raise SettingsError(
-                    f"consumer {self.name}: the handler of {type!r}, {name}, {error}"
-                ) from error.__cause__
-            session = self.session_config.with_class(session_annotation(function))
-            self._handlers[type] = Registered(
-                function, order, raw, method == "on_batch", retry, timeout_seconds, asynchronous, payload, session,
-                transactional=transactional, around=session.wrap(self.wrapper),
-            )  # fmt: skip
+            handler = Registered(function, order, raw, method == "on_batch", retry, timeout_seconds)
+            self._table.add(type, handler, self.session_config, self.wrapper, job=method == "job")
             return function
 
         return register
@@ -337,10 +276,10 @@ class Consumer:
         """
         for type in types:
             check_type(self.name, type)
-            if type in self._handlers:
+            if type in self._table.handlers:
                 raise SettingsError(f"consumer {self.name}: {type!r} already has a handler")
             warn_of_pattern(self.name, type)
-            self._ignored.add(type)
+            self._table.ignored.add(type)
 
     @property
     def longest_timeout_seconds(self) -> float:
@@ -349,17 +288,17 @@ class Consumer:
 
     @property
     def _functions(self) -> list[Registered | DeadCallback]:
-        return [*self._handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
+        return [*self._table.handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
 
     @property
     def has_catch_all(self) -> bool:
         """Whether a handler is registered for ``"*"``."""
-        return _CATCH_ALL in self._handlers
+        return CATCH_ALL in self._table.handlers
 
     @property
     def types(self) -> list[str]:
         """The types that have a handler or are ignored."""
-        return [*self._handlers, *self._ignored]
+        return [*self._table.handlers, *self._table.ignored]
 
     @property
     def asynchronous(self) -> bool:
@@ -369,17 +308,17 @@ class Consumer:
     @property
     def is_transactional(self) -> bool:
         """Whether every handler takes a session."""
-        return all(handler.transactional for handler in self._handlers.values())
+        return all(handler.transactional for handler in self._table.handlers.values())
 
     @property
     def has_key_order(self) -> bool:
         """Whether any handler has `Order.KEY`."""
-        return any(handler.order is Order.KEY for handler in self._handlers.values())
+        return any(handler.order is Order.KEY for handler in self._table.handlers.values())
 
     def handler(self, type: str) -> Registered | None:
         """The handler of a type, which may be the catch-all handler, or None."""
-        return self._handlers.get(type) or (None if type in self._ignored else self._handlers.get(_CATCH_ALL))
+        return self._table.find(type)
 
     def ignores(self, type: str) -> bool:
         """Whether events of the type are to be acknowledged without doing anything."""
-        return type in self._ignored
+        return type in self._table.ignored

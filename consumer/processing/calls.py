@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import sqlalchemy
 from psycopg import sql
 
-from consumer.handlers.registry import Wrapper
+from consumer.handlers.table import Wrapper
 from consumer.processing.errors import brief
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import encode_json

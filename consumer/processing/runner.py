@@ -57,10 +57,7 @@ class Callbacks:
 
 
 class Runner:
-    """Processes one group of items.
-
-    Args:
-        durable: Every commit waits for the disk.
+    """Processes one group of items. With `durable`, every commit waits for the disk.
 
     Attributes:
         single_seconds: Time spent in the transactions of handlers that take one event.
@@ -186,11 +183,7 @@ class Runner:
             or has_hooks  # they act outside the database, on the strength of this commit
             or not (following or self._needs_barrier)  # cheaper than a barrier
             or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
-            # The barrier only checks that a ledger row exists, which proves nothing about these.
-            or any(
-                item.leased_retry or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
-                for item, outcome in outcomes.items()
-            )
+            or _barrier_cannot_verify(outcomes)
         )
         try:
             last = invocation.deferred if invocation else None
@@ -224,10 +217,8 @@ class Runner:
     def _confirm(self, items: Sequence[Item], *, search_duplicates: bool = False) -> None:
         """Run the barrier, and queue again every item whose ledger row has disappeared.
 
-        Durable commits are checked too, because a promoted standby may lack them.
-
-        Args:
-            search_duplicates: Also look up the items that have not run, and settle those already in the ledger.
+        Durable commits are checked too, because a promoted standby may lack them. With `search_duplicates`, items that
+        have not run are looked up as well, and settled if they are already in the ledger.
         """
         skipped = (HELD, IGNORED) if search_duplicates else (HELD, IGNORED, None)
         checked = {
@@ -309,6 +300,14 @@ class Runner:
         self._transactions.disconnect()
         if not self._transactions.is_reused:
             raise errors.unavailable(error) from error
+
+
+def _barrier_cannot_verify(outcomes: dict[Item, Outcome]) -> bool:
+    """The barrier only checks that a ledger row exists, which proves nothing about some outcomes."""
+    return any(
+        item.leased_retry or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
+        for item, outcome in outcomes.items()
+    )
 
 
 def _take_rerun(item: Item, error: Exception) -> bool:

@@ -152,7 +152,7 @@ class Worker:
                     break
                 if counts:
                     self._state.mark_progress()
-                self._update_heartbeat()
+                _update_heartbeat(self._state, self._subscription)
             self._runner.drain()
         finally:
             self._suspect_lock.release()
@@ -235,16 +235,6 @@ class Worker:
         self._subscription.usable = None
         self._fetcher.limits.timer.trigger()
 
-    def _update_heartbeat(self) -> None:
-        """Update the heartbeat after an iteration, reporting any unreadable streams."""
-        unreadable = self._subscription.unreadable
-        if unreadable or self._subscription.cannot_reclaim:
-            reason = f"cannot read {', '.join(unreadable)}" if unreadable else "Redis refuses to reclaim deliveries"
-            self._state.heartbeat.record_progress()
-            self._state.heartbeat.record_failure(reason)
-        else:
-            self._state.heartbeat.record_success()
-
     def run_once(self) -> Counter[Outcome]:
         """Process one group of deliveries and return the counts by outcome.
 
@@ -297,6 +287,17 @@ class Worker:
         except TransportError as error:
             _log.debug("could not reclaim abandoned jobs: %s", error)
             self._redis_unavailable = self._stopping.is_set() and isinstance(error, TransportUnavailable)
+
+
+def _update_heartbeat(state: WorkerState, subscription: Subscription) -> None:
+    """Update the heartbeat after an iteration, reporting any unreadable streams."""
+    unreadable = subscription.unreadable
+    if unreadable or subscription.cannot_reclaim:
+        reason = f"cannot read {', '.join(unreadable)}" if unreadable else "Redis refuses to reclaim deliveries"
+        state.heartbeat.record_progress()
+        state.heartbeat.record_failure(reason)
+    else:
+        state.heartbeat.record_success()
 
 
 def _is_retryable(error: BaseException) -> bool:

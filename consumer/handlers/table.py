@@ -1,0 +1,97 @@
+"""A consumer's handlers by event type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from consumer.handlers.options import Order, Retry
+from consumer.handlers.payloads import Payload
+from consumer.handlers.session_config import SessionConfig
+from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]]
+
+#: The type under which a catch-all handler is registered.
+CATCH_ALL = "*"
+
+
+@dataclass(frozen=True, slots=True)
+class Registered:
+    """A handler and its options.
+
+    Attributes:
+        payload: The payload type from its annotation.
+        transactional: False for a job handler that takes only the job.
+        around: The consumer's wrapper.
+    """
+
+    function: Callable[..., object]
+    order: Order = Order.ANY
+    raw: bool = False
+    batch: bool = False
+    retry: Retry = field(default_factory=Retry)
+    timeout_seconds: float | None = None
+    asynchronous: bool = False
+    payload: Payload | None = None
+    session: SessionConfig = field(default_factory=SessionConfig)
+    transactional: bool = True
+    around: Wrapper | None = None
+
+    def typed(self, event: Envelope) -> Envelope:
+        """Return the event with its payload converted to the annotated type.
+
+        Raises:
+            PayloadMismatch: The payload does not match that type.
+        """
+        return self.payload.typed(event) if self.payload else event
+
+
+class HandlerTable:
+    """The handled and ignored types of one consumer. No type is in both."""
+
+    def __init__(self, consumer_name: str) -> None:
+        self._name = consumer_name
+        self.handlers: dict[str, Registered] = {}
+        self.ignored: set[str] = set()
+
+    def add(self, type: str, handler: Registered, config: SessionConfig, wrapper: Wrapper | None, *, job: bool) -> None:
+        """Store `handler`, completed with the options that its function's signature determines.
+
+        Raises:
+            SettingsError: The type is already handled or ignored, or the signature is invalid.
+        """
+        if type in self.handlers or type in self.ignored:
+            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler or is ignored")
+        function = handler.function
+        try:
+            transactional = not job or takes_session(function)
+            if handler.raw and not transactional:
+                raise SettingsError("takes only the job, so raw=True has no effect: take (job, connection)")
+            asynchronous = is_asynchronous(function, handler.raw, transactional)
+            payload = payload_of(function, handler.batch, transactional)
+        except SettingsError as error:
+            name = getattr(function, "__qualname__", function)
+            raise SettingsError(f"consumer {self._name}: the handler of {type!r}, {name}, {error}") from error.__cause__
+        session = config.with_class(session_annotation(function))
+        self.handlers[type] = replace(
+            handler,
+            asynchronous=asynchronous,
+            payload=payload,
+            session=session,
+            transactional=transactional,
+            around=session.wrap(wrapper),
+        )
+
+    def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
+        """Apply a session configuration and a wrapper to every handler."""
+        for type, handler in self.handlers.items():
+            session = config.with_class(session_annotation(handler.function))
+            self.handlers[type] = replace(handler, session=session, around=config.wrap(wrapper))
+
+    def find(self, type: str) -> Registered | None:
+        return self.handlers.get(type) or (None if type in self.ignored else self.handlers.get(CATCH_ALL))
