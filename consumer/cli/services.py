@@ -24,6 +24,7 @@ from consumer.worker import Worker
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
+    WrongCommandLine,
     create_metrics,
     preflight_exit_code,
     service_lifecycle,
@@ -81,6 +82,10 @@ def run(
     Example: consumer run myapp.handlers:wallet --processes 4
     """
     configure_logging(log_level, log_format)
+    if threads is not None and concurrency is not None and threads != concurrency:
+        raise WrongCommandLine(
+            f"--threads {threads} conflicts with --concurrency {concurrency}: they set the same limit, so give one"
+        )
     if reload or reload_dir:
         for target in targets:
             split_target(target)
@@ -88,8 +93,7 @@ def run(
         return
     consumers = [load_or_report(target) for target in targets]
     check_distinct(consumers)
-    given = {"processes": processes, "threads": threads, "concurrency": concurrency}
-    settings = load_settings(schema, strict, **{name: number for name, number in given.items() if number is not None})
+    settings = _load_settings(schema, strict, processes=processes, threads=threads, concurrency=concurrency)
     if concurrency is None:
         concurrency = max(settings.concurrency, settings.threads) if threads is None else threads
     settings = settings.model_copy(update={"concurrency": concurrency})
@@ -101,6 +105,19 @@ def run(
         _run_in_process(consumers, settings)
     for consumer in consumers:
         _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
+
+
+def _load_settings(schema: str | None, strict: bool, **options: int | None) -> ConsumerSettings:
+    """Load the settings. An error in an option's value names the flag as well as the variable."""
+    given = {name: number for name, number in options.items() if number is not None}
+    try:
+        return load_settings(schema, strict, **given)
+    except SettingsError as error:
+        message = str(error)
+        for name in given:
+            variable = ConsumerSettings.variable(name)
+            message = message.replace(f"{variable}:", f"--{name} / {variable}:")
+        raise SettingsError(message) from None
 
 
 def _drain_seconds() -> float:
