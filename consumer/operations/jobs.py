@@ -186,9 +186,20 @@ class JobAdmin:
             return
         seen, after = set[uuid.UUID](), 0
         while page := self.lists.jobs(queue, status, _PAGE, after):
+            if status in ("ready", "delayed"):
+                seen |= self._cancelled(queue, [job.id for job in page])
             yield from (job for job in page if job.id not in seen)  # concurrent inserts shift the pages
             seen.update(job.id for job in page)
             after += _PAGE
+
+    def _cancelled(self, queue: str, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Return the IDs that the ledger records as cancelled. The relay requeues such jobs if Redis loses data."""
+        cancelled: set[uuid.UUID] = set()
+        for consumer in self.owners.get(queue, ()):
+            with read_only_snapshot(self.connection):
+                outcomes = Operations(consumer, self.schema).actions.outcomes(self.connection, ids, lock=False)
+            cancelled.update(job_id for job_id, outcome in outcomes.items() if outcome == "cancelled")
+        return cancelled
 
     def find_jobs(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False

@@ -298,3 +298,17 @@ def test_o_95_job_commands_do_not_print_passwords(
         assert output.err.startswith("error: ")
         assert len(output.err.splitlines()) == 1
         assert "S3cr3t" not in output.err
+
+
+@pytest.mark.parametrize("run_at", [None, timedelta(days=1)], ids=["ready", "delayed"])
+def test_a_cancelled_job_that_is_still_in_redis_is_not_listed_as_queued(
+    run_at: timedelta | None, jobs: JobCommands, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The relay republishes a cancelled job if Redis loses its data."""
+    cancelled, kept = jobs.job(run_at=run_at), jobs.job(run_at=run_at)
+    monkeypatch.setattr(type(jobs.lists), "cancel", lambda *_: None)
+    jobs.output("cancel", "mailer", cancelled)
+    assert [(each["status"], each["redis"]["status"]) for each in jobs.json("show", "mail", cancelled)] == [
+        ("cancelled", "delayed" if run_at else "ready")
+    ]
+    assert [job_id for _, job_id in jobs.listed()] == [kept]
