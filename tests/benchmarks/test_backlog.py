@@ -8,7 +8,7 @@ from benchmarks import backlog
 from benchmarks.measure import Bench
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.parametrize(("handler", "order"), [("async_job", "ANY"), ("waiting", "KEY")])
 def test_rate_is_reported_as_a_share_of_the_ideal(bench: Bench, handler: str, order: str) -> None:
     backlog.measure_all(bench, [backlog.ours("variant", handler, 4, 0, order)])

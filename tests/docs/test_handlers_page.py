@@ -14,6 +14,7 @@ import psycopg
 import pytest
 
 from consumer import Envelope
+from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
@@ -104,7 +105,8 @@ def test_async_handler_stores_fetched_rates(shop: Shop, monkeypatch: pytest.Monk
 
     real = httpx.AsyncClient
     monkeypatch.setattr(httpx, "AsyncClient", lambda **options: real(transport=httpx.MockTransport(respond), **options))
-    assert shop.processor.process([shop.event("rates.wanted", {"currencies": ["USD", "EUR"]})]) == [APPLIED]
+    with LifespanUser(shop.module.wallet):
+        assert shop.processor.process([shop.event("rates.wanted", {"currencies": ["USD", "EUR"]})]) == [APPLIED]
     assert shop.all("SELECT * FROM rates") == [("USD", Decimal("3.75")), ("EUR", Decimal("3.75"))]
 
 

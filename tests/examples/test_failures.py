@@ -78,7 +78,7 @@ def _cells(row: str) -> list[str]:
     return [row[0:18], row[18:39], row[39:60], row[60:76], row[76:92], row[92:]]
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_unexpected_outcome_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     (scenario,) = polling.SCENARIOS
     broken = replace(scenario, outbox=scenario.naive)
@@ -89,7 +89,7 @@ def test_unexpected_outcome_is_reported(capsys: pytest.CaptureFixture[str]) -> N
     assert "last-id on valkey9" in printed.err
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_failed_crash_injection_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     """A scenario is invalid if its worker exits without crashing."""
     without_crash = replace(runner.SCENARIOS[0], naive=lambda sandbox: str(sandbox.run_until_killed(int)))
@@ -97,7 +97,7 @@ def test_failed_crash_injection_is_an_error(capsys: pytest.CaptureFixture[str]) 
     assert "status 0 instead of -9" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="requires /proc")
 def test_interrupted_run_leaves_no_processes() -> None:
     tag = secrets.token_hex(8)  # inherited by all descendants

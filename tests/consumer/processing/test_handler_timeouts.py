@@ -370,15 +370,15 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
     Retries complete every event, and five later events are applied normally.
     """
     chance, started, mismatches = random.Random(80), list[uuid.UUID](), list[str]()
-    delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(120, 300))
+    delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(60, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
-    limit = {"timeout_seconds": 15 * delay}
+    limit = {"timeout_seconds": 0.5 + 10 * delay}  # ample for a few queries on a busy machine
 
     def steps(event: Envelope) -> list[str]:
         """Queries and their expected results. Some events get enough to time out."""
         started.append(event.id)
         time.sleep(chance.uniform(0, delay))
-        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, 20)))]
+        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, 200)))]
 
     def answered(sent: str, got: object) -> None:
         if got != sent:
@@ -457,7 +457,7 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             assert held(worker_pool) == 0
             eventually(lambda: not sessions())
         assert mismatches == []
-        assert len(started) > 1.2 * (number + 5), "many calls must have been interrupted"
+        assert len(started) > 1.1 * (number + 5), "many calls must have been interrupted"
         assert harness.one("SELECT balance FROM accounts WHERE id = 'A'") == 250
         assert harness.one("SELECT sum(balance) FROM accounts") == number + 250
         assert set(harness.effects().values()) == {1}

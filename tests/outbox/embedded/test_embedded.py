@@ -34,7 +34,11 @@ from outbox.embedded import (
 from pytest_outbox import missing
 from tests.support.waiting import eventually
 
-KINDS = ["valkey9", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("postgres", "redis8", "redis7"))]
+KINDS = [
+    "valkey9",
+    pytest.param("postgres", marks=pytest.mark.long),
+    *(pytest.param(kind, marks=pytest.mark.extended) for kind in ("redis8", "redis7")),
+]
 IS_ROOT = os.geteuid() == 0
 
 OwnServer = Callable[..., EmbeddedServer]

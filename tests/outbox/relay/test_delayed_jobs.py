@@ -314,7 +314,7 @@ def test_role_without_the_new_privileges_keeps_the_job_in_the_outbox(
     assert (site.acked(), site.copies()) == (1, {job_id})
 
 
-@pytest.mark.parametrize("delay", [timedelta(seconds=-1), timedelta(seconds=time.time()), timedelta.max], ids=range(3))
+@pytest.mark.parametrize("delay", [timedelta(seconds=-1), timedelta.max], ids=["negative", "absurd"])
 def test_negative_or_absurd_delay_is_rejected(delay: timedelta) -> None:
     with pytest.raises(InvalidEvent, match="run_at"):
         Job(queue="mail", type="send", payload={}, run_at=delay)

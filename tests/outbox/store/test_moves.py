@@ -126,8 +126,14 @@ class Move:
         self.new.db.execute("SELECT setval(pg_get_serial_sequence('outbox', 'position'), max(position)) FROM outbox")
 
 
-@pytest.mark.parametrize("connection", ["late", "reconnected", "pooled"])
-@pytest.mark.parametrize("new_counter", ["behind", "overlapping", "ahead"])
+@pytest.mark.parametrize(
+    ("new_counter", "connection"),
+    [
+        pytest.param(counter, connection, marks=() if row == column else pytest.mark.extended)
+        for row, counter in enumerate(["behind", "overlapping", "ahead"])
+        for column, connection in enumerate(["late", "reconnected", "pooled"])
+    ],
+)
 def test_every_event_is_published_after_a_restore(
     move: Move, new_counter: str, connection: str, own_bouncer: Callable[..., Bouncer]
 ) -> None:
