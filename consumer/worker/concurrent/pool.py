@@ -27,6 +27,9 @@ from outbox.transport.types import bytes_of
 
 #: Target duration of a chunk, and the duration after which it starts no further item.
 _CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
+#: Chunks that start together also finish together, and then queue for the GIL while their connections are idle. Starts
+#: are therefore spaced by this share of their average interval, up to a limit in seconds.
+_SPACING_SHARE, _MAX_SPACING_SECONDS = 0.85, 0.0025
 #: Weight of the latest chunk or call in the moving average of handler time.
 _LATEST_WEIGHT = 0.25
 
@@ -57,6 +60,7 @@ class HandlerPool:
         self._held: list[Entry] = []  # finished as HELD; they block their key until `take_finished`
         self._error: BaseException | None = None
         self._is_suspended, self._is_closed, self._is_isolating = True, False, False
+        self._last_start = 0.0  # of a chunk, by `time.monotonic`; may be in the future
         self.item_seconds = math.inf
 
     @property
@@ -162,7 +166,7 @@ class HandlerPool:
             self._running, self._busy_threads = self._running + 1, self._busy_threads + needs_thread
             self._is_isolating = entries[0].is_isolated
             if heap is backlog.transactional:
-                self._threads.submit(partial(self._run_chunk, entries, self._take_processor()))
+                self._threads.submit(partial(self._run_chunk, entries, self._take_processor(), self._start_delay()))
             elif needs_thread:
                 self._threads.submit(partial(self._call, entries[0]))
             else:
@@ -181,6 +185,13 @@ class HandlerPool:
                 break
             chunk.append(heapq.heappop(heap))
         return chunk
+
+    def _start_delay(self) -> float:
+        """Reserve the next chunk's start time, and return the seconds until then."""
+        spacing = min(_SPACING_SHARE * self.item_seconds / self._connections, _MAX_SPACING_SECONDS)
+        now = time.monotonic()
+        self._last_start = max(now, self._last_start + spacing)
+        return self._last_start - now
 
     def _take_processor(self) -> Processor:
         if self._idle_processors:
@@ -214,7 +225,9 @@ class HandlerPool:
 
     # --- in a handler's thread or on the event loop ---
 
-    def _run_chunk(self, entries: list[Entry], processor: Processor) -> None:
+    def _run_chunk(self, entries: list[Entry], processor: Processor, delay: float) -> None:
+        if delay:
+            threading.Event().wait(delay)  # time.sleep fails under libfaketime
         deadline, error = math.inf, None
         started = time.monotonic()
 
