@@ -226,7 +226,8 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
     yield from (f"| {' | '.join(line)} |" for line in lines)
     rounds = "1 round" if found["rounds"] == 1 else f"{found['rounds']} rounds"
     events = [variant["events"] for variant in found["sides"] if variant["events"]]
-    yield f"\n{rounds} of {min(events):,} to {max(events):,} events per row, measured on {found['date'][:10]}."
+    size = " to ".join(f"{number:,}" for number in sorted({min(events), max(events)}))
+    yield f"\n{rounds} of {size} events per row, measured on {found['date'][:10]}."
     if "environment" in found:
         common = set(setting(results))
         yield from ("", "Environment of this table:", "")

@@ -100,7 +100,7 @@ def main(arguments: Sequence[str]) -> int:
             PROGRESS.write_text(json.dumps(before, indent=1))
         if stopped:
             break
-    code = summary(done, args.record)
+    code = summary(done, args.record, "soak ARGS=--key-order" if args.key_order else "soak")
     if left := len(plan) - len(done):
         print(f"{left} of {len(plan)} slices remain; run the same command to resume")
         return 1
@@ -147,7 +147,7 @@ def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
     return {"seconds": part.seconds, "tally": tally, "violations": violations}, stopped
 
 
-def summary(done: Mapping[str, dict[str, Any]], save: bool) -> int:
+def summary(done: Mapping[str, dict[str, Any]], save: bool, target: str = "soak") -> int:
     tally: Counter[str] = Counter()
     for each in done.values():
         tally.update(each["tally"])
@@ -159,7 +159,7 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool) -> int:
     if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
         figures = {name: tally[name] for name in ("faults", "events", "republished entries", LOST_COMMITS, LOST_ROWS)}
-        record("soak", {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
+        record(target, {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
         print("every invariant holds: no lost, duplicated or reordered events, false refusals or manual restarts")
     return int(bool(violated))
