@@ -34,10 +34,10 @@ test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
 test: $(READY)  ## run the quick tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants (about 10 minutes)
+test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants (about 13 minutes)
 	@$(BIN)/python -m pytest -m 'not extended' $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## run every test, including extended variants (about 20 minutes)
+test-long: $(READY)  ## run every test, including extended variants (about 25 minutes)
 	@$(BIN)/python -m pytest -m '' $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers
