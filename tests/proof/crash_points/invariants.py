@@ -18,7 +18,10 @@ def unsettled(world: World) -> list[str]:
             found.append(f"{group['name'].decode()}: {len(unread)} entries are unread")
     if waiting := world.one("SELECT count(*) FROM public.message_failures"):
         found.append(f"{waiting} events are in message_failures")
-    if gaps := world.one("SELECT count(*) FROM public.consumer_gaps"):
+    # No relay answers a new consumer's question about a topic that never had events, as in the job scenarios.
+    if gaps := world.one(
+        "SELECT count(*) FROM public.consumer_gaps WHERE state <> 'skipped' OR stream IN (SELECT topic FROM outbox)"
+    ):
         found.append(f"{gaps} gaps are open")
     if jobs := world.redis.zcard(f"{world.queue}:batches"):
         found.append(f"{jobs} jobs are outstanding")
