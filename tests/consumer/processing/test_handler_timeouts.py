@@ -378,7 +378,8 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
         """Queries and their expected results. Some events get enough to time out."""
         started.append(event.id)
         time.sleep(chance.uniform(0, delay))
-        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, 200)))]
+        too_many = round(limit["timeout_seconds"] / delay)  # and few enough to end before the process would exit
+        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, too_many)))]
 
     def answered(sent: str, got: object) -> None:
         if got != sent:
