@@ -15,6 +15,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.ledger import Connection
 from consumer.ledger.session import transaction_tag
+from consumer.processing import timeouts
 from consumer.processing.pipeline import Statement, bind
 from outbox.errors import HandlerMisuse
 
@@ -32,6 +33,8 @@ _ENDS_TRANSACTION = re.compile(
     r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
     re.IGNORECASE | re.DOTALL,
 )
+#: Statements that unwind a savepoint, which must still work after a time-out.
+_UNWINDS = re.compile(r"\s*(rollback|release)\b", re.IGNORECASE)
 _MAX_CHAINED_ERRORS = 100
 
 
@@ -125,7 +128,10 @@ class Guard:
         if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
             guard._detect_escape()
         text = query.as_string(cursor) if isinstance(query, sql.Composable) else query
-        if found := _ENDS_TRANSACTION.match(text.decode(errors="replace") if isinstance(text, bytes) else str(text)):
+        statement = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
+        if not _UNWINDS.match(statement):
+            timeouts.raise_if_expired()
+        if found := _ENDS_TRANSACTION.match(statement):
             raise HandlerMisuse(
                 f"a handler must not send {found[1].upper()}: the consumer commits when the handler returns. Put work "
                 "that may fail in a savepoint (session.begin_nested() or connection.transaction())"

@@ -157,6 +157,12 @@ class HandlerWatchdog:
             raise timeout_error(seconds)
         return result
 
+    @property
+    def expired_seconds(self) -> float | None:
+        """The timeout of the running call, if it has expired."""
+        call = self._call
+        return call.seconds if call and call.winner.get("first") == "time" else None
+
     def close(self) -> None:
         """Stop the watchdog thread."""
         if self._thread is not None:
@@ -241,6 +247,16 @@ def within(
         return work()
     watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
     return watchdog.run(work, seconds, raw, overdue, deadline)
+
+
+def raise_if_expired() -> None:
+    """Raise HandlerTimeout if this thread's call has timed out.
+
+    A loop over quick statements needs this: it is almost always in driver code, where it cannot be interrupted, and
+    each statement ends before its cancel request arrives.
+    """
+    if _thread.watchdog and (seconds := _thread.watchdog.expired_seconds):
+        raise timeout_error(seconds)
 
 
 def close_watchdog() -> None:
