@@ -55,9 +55,9 @@ class Worker:
         engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
         observer: Receives the measurements of `outbox.telemetry`.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. It must stop the worker.
-        note: Shared memory for the worker's state. `WorkerPool` sets this and the rest; applications omit them.
+        note: Shared memory for the worker's state. Applications omit this and the remaining arguments.
         wills: Crash records of previous workers, which are recovered first.
-        suspects: Whether to lease events that may have crashed a process. One worker per consumer does.
+        suspects: Whether to lease events that may have crashed a process.
         suspect_lock: Shared by the workers of a process, so that they run one such event at a time.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""Shutdown of a worker thread pool."""
+"""Shutdown of a process's workers, one per consumer."""
 
 from __future__ import annotations
 
