@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -191,66 +190,69 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
     assert (found["missing"], found["late"]) == ([], sorted(ids))
 
 
+REPAIR = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0", "--repair", "--rate", "0")
+
+#: Back-pressure keeps a repair within one step (500 events) of the consumer, so it cannot finish before the fault.
+SHORT_STREAM = {"OUTBOX_MAX_STREAM_LENGTH": "100"}
+
+
 @pytest.mark.long
-def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness) -> None:
+def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness, tmp_path: Path) -> None:
     """Events processed between the runs are no longer missing."""
-    ids = harness.write(500)
+    ids = harness.write(700)
     drain(harness.relay())
     harness.redis.delete(harness.key())
     harness.make_tables()
-    repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0", "--repair", "--rate")
-    side = replay_stream(TOPIC, "ledger")
-    with tempfile.TemporaryDirectory() as folder:
-        log = Path(folder) / "log"
-        process = harness.start(*repair, "100", log=log)
-        eventually(lambda: harness.length(side) >= 100)
-        process.terminate()
-        assert process.wait(30) == 3
-        published = harness.length(side)
-        assert f"{published} republished" in log.read_text()
-        assert sum(harness.consume().values()) == published < 500
-        assert harness.start(*repair, "0", log=log).wait(60) == 3
-        assert f"\n{500 - published} missing" in log.read_text()
-        assert log.read_text().endswith(f"\n{500 - published} republished to ledger only\n")
-    assert harness.length(side) == 500
+    stream, log = replay_stream(TOPIC, "ledger"), tmp_path / "log"
+    process = harness.start(*REPAIR, log=log, **SHORT_STREAM)
+    eventually(lambda: harness.length(stream))
+    process.terminate()
+    assert process.wait(60) == 3
+    assert "500 republished" in log.read_text()
+    assert harness.consume().total() == 500
+    assert harness.start(*REPAIR, log=log).wait(60) == 3
+    assert "\n200 missing" in log.read_text()
+    assert harness.length(stream) == 700
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+#: The handler of effect N waits while another session holds advisory lock N.
+WAIT_FOR_ADVISORY_LOCK = """
+    CREATE FUNCTION public.wait_for_lock() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock(NEW.number); RETURN NEW; END';
+    CREATE TRIGGER wait_for_lock BEFORE INSERT ON public.effects FOR EACH ROW EXECUTE FUNCTION public.wait_for_lock()
+"""
+BLOCKED_BY_THIS_SESSION = "SELECT count(*) FROM pg_stat_activity WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+
 @pytest.mark.long
-def test_concurrent_repairs_survive_redis_data_loss(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_concurrent_repairs_survive_redis_data_loss(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
+) -> None:
     """Every event is applied exactly once by a consumer that runs throughout."""
-    server = own_valkey()
+    server, log, faults_at = own_valkey(), tmp_path / "log", (200, 600)
     with RelayHarness(database_url, server.url) as harness:
-        ids = harness.write(1000)
+        ids = harness.write(1000) + harness.write(500)
         harness.make_tables()
-        assert drain(harness.relay()).published == 1000
+        assert drain(harness.relay()).published == 1500
         harness.redis.flushall()
-        consumer = harness.start(
-            "consumer", "run", "tests.support.relay_harness:ledger", CONSUMER_BACKOFF_MAX_SECONDS="0.2"
-        )
-        repair = (
-            "consumer",
-            "reconcile",
-            "tests.support.relay_harness:ledger",
-            "--grace",
-            "0",
-            "--repair",
-            "--rate",
-            "400",
-        )
-        with tempfile.TemporaryDirectory() as folder:
-            log = Path(folder) / "log"
-            repairs = [harness.start(*repair, log=log) for _ in range(2)]
-            for reached in (200, 500):
-                eventually(lambda reached=reached: len(harness.effects()) >= reached, 60)  # type: ignore[misc]
-                server.kill()
-                server.start()
-            assert [process.wait(120) for process in repairs] == [3, 3], log.read_text()
-            assert "restarting" in log.read_text()
-        eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)), 60)
+        harness.db.execute(WAIT_FOR_ADVISORY_LOCK)
+        for effect in faults_at:
+            harness.db.execute("SELECT pg_advisory_lock(%s)", (effect,))
+        repairs = [harness.start(*REPAIR, log=log, **SHORT_STREAM) for _ in range(2)]
+        eventually(lambda: log.read_text().count("1,500 missing") == 2)
+        consumer = harness.start(*harness.consumer, CONSUMER_BACKOFF_MAX_SECONDS="0.2")
+        for effect in faults_at:
+            eventually(lambda: harness.one(BLOCKED_BY_THIS_SESSION))
+            server.kill()
+            server.start()
+            harness.db.execute("SELECT pg_advisory_unlock(%s)", (effect,))
+        assert [process.wait(120) for process in repairs] == [3, 3], log.read_text()
+        assert "restarting" in log.read_text()
+        eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)), poll_seconds=0.2)
         consumer.terminate()
-        assert consumer.wait(30) == 0
-        assert harness.start(*repair).wait(60) == 0
+        assert consumer.wait(60) == 0
+        assert harness.start(*REPAIR).wait(60) == 0
 
 
 #: Runs the command and prints its peak memory. A direct child would inherit the peak of the test process.
