@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import ExitStack
 from typing import Any
 
@@ -9,16 +10,30 @@ import psycopg
 import redis
 
 from consumer import Consumer
+from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
+from tests.support.waiting import eventually
 from tests.support.wallet import TABLES, TOPIC
 
 
 def event(kind: str, payload: Any, **fields: Any) -> Event:
     return Event(topic=TOPIC, type=kind, payload=payload, **fields)
+
+
+def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
+    """Run the worker until `wanted` deliveries have an outcome other than a retry."""
+    total: Counter[Outcome] = Counter()
+
+    def done() -> bool:
+        total.update(worker.run_once())
+        return sum(n for outcome, n in total.items() if outcome is not Outcome.RETRY) >= wanted
+
+    eventually(done)
+    return total
 
 
 class StreamHarness:

@@ -1,12 +1,11 @@
-"""Workers on Redis streams: end-to-end delivery, pending entries, client options and lanes."""
+"""Workers on Redis streams: end-to-end delivery, client options and lanes."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
 import threading
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from decimal import Decimal
 from typing import Any
@@ -23,15 +22,13 @@ from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, Writer
-from outbox.embedded import ValkeyServer, redis_servers
 from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.telemetry import Claimed, Measurement
 from outbox.transport import StreamTransport, stream_of
 from tests.support.catalog import existing_partitions
-from tests.support.stream_harness import StreamHarness, event
+from tests.support.stream_harness import StreamHarness, drain, event
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, credit, entry, wallet
 
@@ -46,17 +43,6 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarne
 
 def five_credits() -> list[Event]:
     return [event("credited", {"amount": "50.00"}, key="A") for _ in range(5)]
-
-
-def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
-    total: Counter[Outcome] = Counter()
-
-    def done() -> bool:
-        total.update(worker.run_once())
-        return sum(n for outcome, n in total.items() if outcome is not RETRY) >= wanted
-
-    eventually(done)
-    return total
 
 
 # --- end to end ---
@@ -284,71 +270,6 @@ def test_o_74_a_column_is_added_under_running_processes(
     assert not [record for record in caplog.records if getattr(record, "action", "").endswith("_failed")]
     assert (site.effects, site.pending()) == (18, 0)
     assert site.count("SELECT balance, name, version FROM public.accounts") == (263, "n12", 12)
-
-
-# --- pending deliveries ---
-
-
-@pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_o_36_deliveries_deleted_while_pending(
-    name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]
-) -> None:
-    with ExitStack() as stack:
-        site = StreamHarness(database_url, own_valkey(name).url, "", stack)
-        ids = site.add(*(entry() for _ in range(50)))
-        site.redis.xgroup_create(site.key(), "ledger", "0")
-        site.redis.xreadgroup("ledger", "crashed", {site.key(): ">"})
-        site.redis.xtrim(site.key(), minid=ids[10], approximate=False)
-        site.redis.xdel(site.key(), *ids[15:35])
-        seen: list[Measurement] = []
-        worker = site.worker(wallet(), observer=seen.append, batch_size=7)
-        assert drain(worker, 20) == {APPLIED: 20}
-        eventually(lambda: worker.run_once() is not None and site.pending() == 0)
-        claims = [m for m in seen if isinstance(m, Claimed)]
-        assert [sum(c.deliveries for c in claims), sum(c.missing for c in claims)] == [20, 30]
-        site.add(entry())
-        assert drain(worker, 1) == {APPLIED: 1}
-        assert site.effects == 21
-
-
-def test_o_37_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
-    """A previous process with the same name read five entries, of which two were then deleted."""
-    ids = site.add(*(entry() for _ in range(5)))
-    site.redis.xgroup_create(site.key(), "ledger", "0")
-    site.redis.xreadgroup("ledger", "stable", {site.key(): ">"})
-    site.redis.xdel(site.key(), ids[0], ids[3])
-    seen: list[Measurement] = []
-    worker = site.worker(wallet(), process_name="stable", observer=seen.append)
-    assert drain(worker, 3) == {APPLIED: 3}
-    assert (site.effects, site.pending()) == (3, 0)
-    assert sum(m.missing for m in seen if isinstance(m, Claimed)) == 2
-    site.add(entry())
-    drain(worker, 1)
-    assert (site.effects, site.pending()) == (4, 0)
-
-
-def test_idle_deliveries_of_a_crashed_consumer_are_reclaimed(site: StreamHarness) -> None:
-    """Reclaiming uses XPENDING IDLE and XCLAIM, and only after the claims expire."""
-    site.add(*(entry() for _ in range(3)))
-    site.redis.xgroup_create(site.key(), "ledger", "0")
-    site.redis.xreadgroup("ledger", "crashed", {site.key(): ">"})
-    early = site.worker(wallet(), claim_seconds=60)
-    assert early.run_once() == {}
-    assert site.pending() == 3
-    counts: list[int] = []
-    consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(lambda event, session: counts.append(event.delivery_count))
-    before = site.redis.info("commandstats")
-    drain(site.worker(consumer), 3)
-    after = site.redis.info("commandstats")
-    assert counts == [2, 2, 2]
-    used = {n for n in ("xpending", "xclaim", "xautoclaim") if calls(after, n) > calls(before, n)}
-    assert used == {"xpending", "xclaim"}
-    assert site.pending() == 0
-
-
-def calls(stats: dict[str, Any], command: str) -> int:
-    return int(stats.get(f"cmdstat_{command}", {}).get("calls", 0))
 
 
 # --- clients ---

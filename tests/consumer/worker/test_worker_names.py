@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import uuid
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -12,9 +11,8 @@ import pytest
 
 from consumer.ledger import Ledger
 from consumer.processing.outcomes import Outcome
-from consumer.worker import Worker
 from outbox.transport import StreamTransport
-from tests.support.stream_harness import StreamHarness
+from tests.support.stream_harness import StreamHarness, drain
 from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import TOPIC, entry, wallet
 
@@ -25,17 +23,6 @@ APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
 def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarness]:
     with ExitStack() as stack:
         yield StreamHarness(database_url, redis_url, prefix, stack)
-
-
-def drain(worker: Worker, wanted: int) -> Counter[Outcome]:
-    total: Counter[Outcome] = Counter()
-
-    def done() -> bool:
-        total.update(worker.run_once())
-        return sum(n for outcome, n in total.items() if outcome is not RETRY) >= wanted
-
-    eventually(done)
-    return total
 
 
 def names(site: StreamHarness, group: str = "ledger") -> set[str]:
