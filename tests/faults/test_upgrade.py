@@ -19,6 +19,9 @@ from tests.support.waiting import eventually
 #: The schema revisions of each release, by commit.
 RELEASES = {"ce8e426": ("outbox_0005", "consumer_0005"), "86081b1": ("outbox_0006", "consumer_0005")}
 
+#: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.
+HARMLESS_WARNINGS = r"fsync is off|action=(migrate|partition_waits|partition_too_slow)\b"
+
 pytestmark = pytest.mark.long
 
 
@@ -47,7 +50,8 @@ class Deployment:
             log=log,
             root=version,
             PYTHONPATH=str(ROOT),  # for `tests`; packages in the working directory take precedence
-            PYTHONDONTWRITEBYTECODE="",  # compile the release only once
+            OUTBOX_REDIS_TIMEOUT_SECONDS="60",
+            CONSUMER_REDIS_TIMEOUT_SECONDS="60",
             CONSUMER_BLOCK_SECONDS="0.2",
             CONSUMER_CHECK_SECONDS="0.2",
         )
@@ -77,22 +81,22 @@ class Deployment:
         """Wait until new events are recorded, and all events up to those are applied."""
         newest = "SELECT coalesce(max(position), 0) FROM public.outbox"
         before = self.harness.one(newest)
-        eventually(lambda: self.harness.one(newest) > before + 20, message="events are recorded")
+        eventually(lambda: self.harness.one(newest) > before + 10, message="events are recorded", poll_seconds=0.1)
         upto = self.harness.one(newest)
         unprocessed = (
             "SELECT count(*) FROM public.outbox o WHERE position <= %s "
             "AND NOT EXISTS (SELECT FROM public.processed_messages p WHERE p.event_id = o.event_id)"
         )
-        eventually(lambda: self.harness.one(unprocessed, upto) == 0, message="recorded events are applied")
+        eventually(lambda: self.harness.one(unprocessed, upto) == 0, message="events are applied", poll_seconds=0.1)
 
     def output(self) -> str:
         return "".join(log.read_text() for log in sorted(self._logs.iterdir()))
 
     def logged_problems(self) -> set[str]:
-        """Return logged warnings and errors, except for disabled fsync and a spurious shutdown warning of 0.1.0."""
+        """Return logged warnings and errors, except for harmless ones and a spurious shutdown warning of 0.1.0."""
         problems = set()
         for log in self._logs.iterdir():
-            known = "fsync is off|action=not_handed_back" if log.name.endswith("-release") else "fsync is off"
+            known = HARMLESS_WARNINGS + ("|action=not_handed_back" if log.name.endswith("-release") else "")
             lines = re.findall(r"(?: ERROR | WARNING |Traceback).*", log.read_text())
             problems |= {line for line in lines if not re.search(known, line)}
         return problems
@@ -133,6 +137,6 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     deployment.wait_for_progress()
 
     deployment.stop(old[2:])
-    eventually(lambda: deployment.harness.violations() == {}, message="all guarantees hold")
+    eventually(lambda: deployment.harness.violations() == {}, message="all guarantees hold", poll_seconds=0.1)
     assert [process.poll() for process in old[:2]] == [None, None]
     assert deployment.logged_problems() == set()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import random
 import signal
-import threading
+import time
 
 import psycopg
 from sqlalchemy import text
@@ -34,11 +34,12 @@ def record_effect(event: Envelope, session: Session) -> None:
 
 
 def main() -> None:
-    stop = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    signals: list[int] = []  # `threading.Event.set` can deadlock in a signal handler
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
         print("action=producer_started", flush=True)
-        while not stop.wait(0.03):
+        while not signals:
+            time.sleep(0.03)
             key = f"k{random.randrange(KEYS)}"
             row = connection.execute(
                 "INSERT INTO public.entities AS e VALUES (%s, 1) "

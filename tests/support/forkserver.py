@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import random
@@ -41,7 +41,15 @@ _lock = threading.Lock()
 
 
 class Child(subprocess.Popen[bytes]):
-    """Falls back to a normal start for other commands, with LD_PRELOAD, and on systems other than Linux."""
+    """Falls back to a normal start for other commands, with LD_PRELOAD, and on systems other than Linux.
+
+    Args:
+        packages: The directory that contains `outbox` and `consumer`. Each directory has its own fork server.
+    """
+
+    def __init__(self, *arguments: Any, packages: Path = ROOT, **options: Any) -> None:
+        self._packages = packages
+        super().__init__(*arguments, **options)
 
     def _execute_child(self, args: Any, *rest: Any) -> None:  # Popen has no public hook for creating the process
         _, _, _, _, cwd, environment, _, _, _, *descriptors = rest[:15]
@@ -59,7 +67,7 @@ class Child(subprocess.Popen[bytes]):
             "session": start_new_session,
         }
         with _lock:
-            server = _server(os.getpid())
+            server = _server(os.getpid(), self._packages)
             socket.send_fds(server, [json.dumps(request).encode()], streams)
             self.pid = int(server.recv(20))
         self._child_created = True
@@ -84,14 +92,15 @@ def run(
 
 
 @cache
-def _server(_process_id: int) -> socket.socket:
+def _server(_process_id: int, packages: Path) -> socket.socket:
     """Start this process's fork server, which exits when the returned socket closes."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     # Adopt orphaned descendants, so that `wait` works on the double-forked children.
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     subprocess.Popen(
         [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())],
-        cwd=ROOT,
+        cwd=packages,
+        env=None if packages == ROOT else os.environ | {"PYTHONPATH": str(ROOT)},  # for `tests`
         pass_fds=[theirs.fileno()],
         start_new_session=True,
     )
@@ -144,7 +153,8 @@ def _run_module(arguments: list[str], folder: str, environment: dict[str, str], 
 def main() -> None:
     """Import the packages, then serve requests."""
     for module in _PRELOADED:
-        importlib.import_module(module)
+        if importlib.util.find_spec(module):  # earlier releases lack some
+            importlib.import_module(module)
 
     gc.collect()
     gc.freeze()  # otherwise a child's garbage collector would copy the shared pages

@@ -177,8 +177,9 @@ class RelayHarness:
         self, *command: str, log: Path | None = None, root: Path = ROOT, **environment: str
     ) -> subprocess.Popen[bytes]:
         """Start a process (by default a relay) from the packages in `root`. It is killed when the harness exits."""
-        process = (Child if root == ROOT else subprocess.Popen)(
+        process = Child(
             [sys.executable, "-m", *(command or ("outbox", "relay"))],
+            packages=root,
             cwd=root,
             env=os.environ
             | {
