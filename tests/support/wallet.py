@@ -14,7 +14,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from consumer import Consumer, Envelope, Order, Retry
-from consumer.ledger import Ledger
+from consumer.ledger import LeasedRetry, Ledger
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
@@ -105,11 +105,19 @@ def stored_outcomes(
 
 
 def again(processor: Processor, database: Database) -> list[Outcome | None]:
-    """Run all retries and parked events immediately, oldest first."""
+    """Run all retries and parked events immediately, oldest first. One that fails again is not run a second time."""
     database.let_go()
     outcomes: list[Outcome | None] = []
+    failed: set[int] = set()
+    postponed: list[LeasedRetry] = []  # their new delay passed during this call
     while leased := processor.due(60, 500)[0]:
-        outcomes += processor.process(leased)
+        postponed += [row for row in leased if row.id in failed]
+        if rows := [row for row in leased if row.id not in failed]:
+            results = processor.process(rows)
+            failed |= {row.id for row, outcome in zip(rows, results, strict=True) if outcome is RETRY}
+            outcomes += results
+    if postponed:
+        processor.release(postponed)
     return outcomes
 
 
