@@ -26,6 +26,7 @@ from consumer.ledger.statements import (
     Connection,
     ConsumerQueries,
     execute,
+    milliseconds,
     qualify,
 )
 from outbox.postgres import isolation
@@ -37,6 +38,8 @@ _DAY_MS = 86_400_000
 _PAGES_PER_SCAN = 1 << 14
 #: Unexpired rows that may move to the default partition when theirs is dropped. The ledger is locked meanwhile.
 _MAX_LATE_ROWS = 10_000
+#: Statement timeout for checking a partition. If it expires, the partition is retained until the next cleanup.
+_CHECK_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +252,7 @@ class LedgerPartitions:
         waiting = "SELECT FROM {message_failures} WHERE event_id >= %s::uuid AND event_id < %s::uuid LIMIT 1"
         try:
             with isolation.transaction(connection):
-                connection.execute("SET LOCAL statement_timeout = '1s'")
+                connection.execute(f"SET LOCAL statement_timeout = {milliseconds(_CHECK_SECONDS)}")
                 connection.execute("SET LOCAL enable_seqscan = off")
                 bounds = (_first_id(partition.low), _first_id(partition.high))
                 if execute(connection, qualify(self.schema, waiting), bounds).fetchone() is not None:

@@ -11,6 +11,12 @@ from consumer.ledger import Connection
 from tests.support.relay_harness import RelayHarness
 
 
+@pytest.fixture(autouse=True)
+def _long_partition_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stall of the server from postponing the drop of a partition."""
+    monkeypatch.setattr("consumer.ledger.retention._CHECK_SECONDS", 60.0)
+
+
 @pytest.fixture
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, redis_url, prefix) as created:
