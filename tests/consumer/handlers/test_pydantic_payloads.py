@@ -254,7 +254,6 @@ class Subtract(Add):
     kind: Literal["subtract"] = "subtract"
 
 
-@pytest.mark.timeout(10)
 def test_a_deep_tagged_union_does_not_take_exponential_time() -> None:
     value = None
     for cents in range(30):

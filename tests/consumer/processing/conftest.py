@@ -1,8 +1,27 @@
+import math
 from collections.abc import Iterator
 
 import pytest
 
+from consumer.processing import timeouts
+from consumer.worker import batch_size
 from tests.support.bank import Bank
+from tests.support.handler_clock import HandlerClock
+
+
+@pytest.fixture(autouse=True)
+def _load_independent_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stall from splitting a group, or from making a handler overdue, which would exit the test process."""
+    monkeypatch.setattr(batch_size, "_OVERRUN_SECONDS", math.inf)
+    monkeypatch.setattr(batch_size, "_BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 45.0)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
+    """The clock of synchronous handlers' time-outs. None expires before the test starts it."""
+    monkeypatch.setattr(timeouts, "time", stopped := HandlerClock())
+    return stopped
 
 
 @pytest.fixture

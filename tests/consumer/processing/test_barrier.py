@@ -21,7 +21,7 @@ from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
 from consumer.processing.processor import Processor
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker, batch_size
+from consumer.worker import Worker
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.envelope import QUEUE_PREFIX, uuid7
 from outbox.errors import DatabaseUnavailable
@@ -121,9 +121,7 @@ def server() -> Iterator[PostgresServer]:
 def system(
     request: pytest.FixtureRequest, server: PostgresServer, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[System]:
-    # Neither flushes nor group boundaries may depend on machine load.
-    monkeypatch.setattr(runner, "_FLUSH_SECONDS", math.inf)
-    monkeypatch.setattr(batch_size, "_OVERRUN_SECONDS", math.inf)
+    monkeypatch.setattr(runner, "_FLUSH_SECONDS", math.inf)  # flushes must not depend on machine load
     with ExitStack() as stack:
         made = System(server.start(), redis_url, prefix, stack)
         made.query("TRUNCATE effects, dead_letters")

@@ -157,6 +157,11 @@ def test_deferred_constraint_is_checked_at_commit(database: Database, engine: sq
     assert (database.effects, database.dead) == (2, ["attempts"])
 
 
+def pause_reasons(caplog: pytest.LogCaptureFixture) -> list[str | None]:
+    """Return the reason of each logged pause, or None for a resumption."""
+    return [vars(record)["reason"] for record in caplog.records if getattr(record, "action", "") == "paused"]
+
+
 @pytest.mark.long
 def test_dead_letter_limit_pauses_the_consumer(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -171,15 +176,15 @@ def test_dead_letter_limit_pauses_the_consumer(
         worker.run_once()
     assert 5 <= len(database.dead) <= 6
     assert (database.effects, transport.pending("ledger", TOPIC)) == (0, 0)
-    (message,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "paused"]
-    assert "consumer ledger is paused: 5 dead letters within 600 s" in message
+    assert pause_reasons(caplog) == ["dead_letters"]
+    assert "CONSUMER_DEAD_LETTER_LIMIT" in caplog.text
     while database.dead:  # an operator handles them
         database.connection.execute("DELETE FROM public.dead_letters")
         for _ in range(8):
             worker.run_once()
             time.sleep(0.02)
     eventually(lambda: worker.run_once() is not None and database.effects == 1)
-    assert "consumer ledger resumed" in caplog.text
+    assert None in pause_reasons(caplog)
 
 
 def test_dead_letter_limit_ignores_old_rows(
@@ -213,7 +218,8 @@ def test_retry_backlog_pauses_reading(
     for _ in range(12):
         worker.run_once()
     assert 4 <= database.waiting["failed"] <= 6
-    assert "4 events are scheduled for retry" in caplog.text
+    assert pause_reasons(caplog) == ["waiting"]
+    assert "CONSUMER_MAX_WAITING" in caplog.text
     handler.error = None
     eventually(lambda: worker.run_once() is not None and database.effects == 30)
     assert database.waiting == {}

@@ -20,6 +20,7 @@ from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable
 from outbox.transport import Delivery
 from outbox.transport.memory import MemoryTransport
+from tests.support.failing_handlers import errors
 from tests.support.retries import (
     APPLIED,
     DEAD,
@@ -102,7 +103,7 @@ def test_lost_connections_are_limited_by_max_deliveries(
     line = handler.__code__.co_firstlineno + 1
     expected_error = f"terminating connection due to administrator command (test_crashes.py:{line} in handler)"
     assert message == ("AdminShutdown", f"AdminShutdown: {expected_error}")
-    assert "start 1 of 3" in caplog.text
+    assert errors(caplog) == ["handler_failed"]
     assert again(processor, database) == [RETRY]
     assert again(processor, database) == [DEAD]
     assert (database.effects, database.dead) == (2, ["connection_lost"])

@@ -13,6 +13,7 @@ from consumer import Consumer, Retry
 from consumer.django import orm_on
 from consumer.processing.processor import Processor
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, Bank, delivery
+from tests.support.failing_handlers import errors
 
 pytestmark = pytest.mark.usefixtures("django_database_url")
 FIELDS = {"amount_halala": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}
@@ -101,7 +102,7 @@ def test_on_commit_runs_once_after_the_commit(bank, caplog):
 
     fail_then_succeed(bank, work)
     assert (seen, bank.notes) == ([["1"]], ["hook"])
-    assert "hook failed" in caplog.text
+    assert "hook_failed" in errors(caplog)
 
 
 def test_on_commit_does_not_run_if_the_commit_fails(bank):

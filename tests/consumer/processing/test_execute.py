@@ -55,7 +55,7 @@ HANDLERS = pytest.mark.parametrize("handler", [add, add_by_statement, add_raw, a
 
 def test_handler_timeout_covers_the_returned_statement(database: Database, engine: sqlalchemy.Engine) -> None:
     def slow(event: Envelope, connection: Any) -> Any:
-        return Execute(SLOWLY, [str(event.id), 2])
+        return Execute(SLOWLY, [str(event.id), 30])
 
     assert Processor(bad(slow, raw=True, timeout_seconds=0.2), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerTimeout"]

@@ -174,15 +174,12 @@ def raises(state: str) -> Callable[[Envelope, Any], None]:
 
 
 @pytest.mark.parametrize("state", ["53100", "53200", "57P01", "58030"])
-def test_server_errors_do_not_count_against_events(
-    state: str, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_server_errors_do_not_count_against_events(state: str, database: Database, engine: sqlalchemy.Engine) -> None:
     assert Processor(bad(raises(state)), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert Processor(bad(raises(state)), engine).process(deliveries(entry("bad"))) == [RETRY]
-    counted = "start 1 of 5" if state == "57P01" else "not counted"  # equivalent to a lost connection
-    assert caplog.text.count(counted) == 2
     assert database.effects == 2
-    assert database.all("SELECT attempts, tries FROM public.message_failures") == [(0, 1), (0, 1)]
+    starts = int(state == "57P01")  # equivalent to a lost connection
+    assert database.all("SELECT attempts, tries, starts FROM public.message_failures") == [(0, 1, starts)] * 2
 
 
 @pytest.mark.parametrize("state", ["25006", "53400", "55P03", "57014", "P0001"])
@@ -209,16 +206,17 @@ def test_a_read_only_server(database: Database, database_url: str, caplog: pytes
 
 @pytest.mark.parametrize("option", ["lock_timeout", "statement_timeout"])
 def test_locked_ledger_is_not_a_handler_failure(
-    option: str, database: Database, database_url: str, caplog: pytest.LogCaptureFixture
+    option: str, database: Database, database_url: str, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    engine = connections.engine(f"{database_url}?options=-c%20{option}%3D50", "locked")
+    limited = connections.engine(f"{database_url}?options=-c%20{option}%3D50", "locked")
+    batch = deliveries(entry())
     with psycopg.connect(database_url) as other:
         other.execute("LOCK TABLE public.processed_messages")
         with pytest.raises(DatabaseUnavailable):
-            Processor(wallet(), engine).process(deliveries(entry()))
-    assert Processor(wallet(), engine).process(deliveries(entry())) == [APPLIED]
+            Processor(wallet(), limited).process(batch)
+    limited.dispose()
+    assert Processor(wallet(), engine).process(batch) == [APPLIED]
     assert errors(caplog) == []
-    engine.dispose()
 
 
 def test_missing_ledger_is_not_a_handler_failure(database: Database, engine: sqlalchemy.Engine) -> None:

@@ -326,7 +326,7 @@ def test_caught_database_error_is_reported(call: CallHandler) -> None:
         with suppress(IntegrityError):
             await session.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
 
-    with pytest.raises(HandlerMisuse, match="left the transaction aborted"):
+    with pytest.raises(HandlerMisuse, match="begin_nested"):
         call(handler)
 
 
@@ -374,7 +374,5 @@ def test_flush_error_fails_only_its_own_event(handler: Any, expected_text: str, 
     with engine.connect() as connection:
         found = connection.execute(text("SELECT error_class, error, attempts FROM message_failures")).one()
     assert found.error_class == expected_text
-    assert (
-        expected_text == "UniqueViolation" or "caught a database error outside of session.begin_nested()" in found.error
-    )
+    assert expected_text == "UniqueViolation" or "session.begin_nested()" in found.error
     assert found.attempts == 1

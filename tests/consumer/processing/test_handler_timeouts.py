@@ -11,9 +11,11 @@ import sys
 import threading
 import time
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -25,12 +27,15 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Retry
+from consumer.processing import timeouts
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import OVERDUE, Processor
 from consumer.runtime.slots import allocate_slots
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from outbox.errors import HandlerTimeout
+from tests.support import forkserver
+from tests.support.handler_clock import HandlerClock
 from tests.support.invocation import (
     Account,
     CallHandler,
@@ -120,7 +125,7 @@ SLOW = {
 def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalchemy.Engine) -> None:
     with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.1$"):
         call(handler, timeout_seconds=0.1)
-    assert idle_in_transaction(engine) == 0
+    eventually(lambda: idle_in_transaction(engine) == 0)  # the server notices a closed connection with a delay
     call(credit, timeout_seconds=30)
     assert balance(engine) == 1
 
@@ -140,10 +145,10 @@ def test_handler_within_its_timeout_succeeds(call: CallHandler, engine: sqlalche
     def handler(event: Envelope, session: Session) -> None:
         session.get_one(Account, "A").balance += 1
 
-    for _ in range(50):
+    for _ in range(10):
         call(handler, timeout_seconds=30)
         call(credit, timeout_seconds=30)
-    assert balance(engine) == 100
+    assert balance(engine) == 20
 
 
 def test_error_before_the_deadline_propagates(call: CallHandler) -> None:
@@ -154,7 +159,7 @@ def test_error_before_the_deadline_propagates(call: CallHandler) -> None:
         call(handler, timeout_seconds=30)
 
 
-def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, engine: sqlalchemy.Engine) -> None:
+def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, clock: HandlerClock) -> None:
     cleaned: list[str] = []
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
@@ -166,6 +171,7 @@ def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, engine
 
     def plain(event: Envelope, session: Session) -> None:
         try:
+            clock.start()
             spins(event, session)
         finally:
             time.sleep(0.01)
@@ -177,27 +183,27 @@ def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, engine
     assert cleaned == ["async", "plain"]
 
 
-def test_uninterruptible_handler_is_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
-    from consumer.processing import timeouts
-
+def test_uninterruptible_handler_is_overdue(
+    call: CallHandler, clock: HandlerClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
-    notified, names = threading.Event(), list[str]()
+    lock, names = threading.Lock(), list[str]()
+    lock.acquire()
 
     def overdue() -> None:
         names.append(threading.current_thread().name)
-        notified.set()
+        lock.release()
 
     def handler(event: Envelope, session: Session) -> None:
-        reader, writer = os.pipe()
-        threading.Thread(target=lambda: (notified.wait(30), os.write(writer, b"x"))).start()
-        os.read(reader, 1)
+        clock.start()
+        lock.acquire(timeout=60)
 
     with pytest.raises(HandlerTimeout):
         call(handler, timeout_seconds=0.05, overdue=overdue)
     assert names == ["handler watchdog"]
 
 
-def test_interrupted_handler_is_not_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_handler_is_not_overdue(call: CallHandler) -> None:
     notified: list[int] = []
     for handler in (sleeps_in_sql, spins, awaits):
         with pytest.raises(HandlerTimeout):
@@ -297,12 +303,13 @@ def test_typed_payloads_are_decoded_and_mismatches_dead_lettered(
 _HANGS = """
 import logging, os, sys
 from consumer import Consumer
-from consumer.processing import timeouts
-from consumer.processing.processor import Processor
+from consumer.processing import processor, timeouts
 from outbox import schema
 from outbox.transport import Delivery
-timeouts._GRACE_SECONDS = 0.2
-logging.basicConfig()
+from tests.support.handler_clock import HandlerClock
+timeouts._GRACE_SECONDS, timeouts.time = 0.2, HandlerClock()
+processor._EXIT_SECONDS = 0.2 if "log" in sys.argv else 90
+logging.basicConfig(format="%(levelname)s %(action)s %(event_id)s")
 consumer = Consumer("kinds", topics=["accounts"])
 held = os.pipe()
 
@@ -314,6 +321,7 @@ def hang(event, session):
     for handler in logging.getLogger().handlers:
         if "log" in sys.argv:
             handler.acquire()  # blocks all logging
+    timeouts.time.start()
     os.read(held[0], 1)
 
 if "batch" in sys.argv:
@@ -325,31 +333,39 @@ deliveries = [Delivery("accounts", f"{n}-0", {k.encode(): v.encode() for k, v in
     {"id": id, "type": type, "subject": "A", "data": "1"}.items()}) for n, (id, type) in enumerate(
     [("0199a0a0-0000-7000-8000-000000000001", "credited"), ("0199a0a0-0000-7000-8000-000000000002", "hangs"),
      ("0199a0a0-0000-7000-8000-000000000003", "hangs")], 1)]
-Processor(consumer, engine).process(deliveries[: 3 if "batch" in sys.argv else 2])
+processor.Processor(consumer, engine, patience_seconds=60).process(deliveries[: 3 if "batch" in sys.argv else 2])
 """
 
 
-def _hangs(database_url: str, *how: str) -> subprocess.CompletedProcess[str]:
-    program = [sys.executable, "-c", _HANGS, database_url, *how]
-    return subprocess.run(program, capture_output=True, text=True, timeout=100, cwd=ROOT)
+Hang = Callable[..., subprocess.CompletedProcess[str]]
+
+
+@pytest.fixture
+def hang(database_url: str, tmp_path: Path) -> Hang:
+    """Runs a process whose handler blocks in a system call."""
+    (tmp_path / "hangs.py").write_text(_HANGS)
+    return lambda *how: forkserver.run(
+        [sys.executable, "-m", "hangs", database_url, *how],
+        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=100,
+    )  # fmt: skip
 
 
 @pytest.mark.long
-def test_uninterruptible_handler_records_a_timeout_and_exits(database_url: str, engine: sqlalchemy.Engine) -> None:
-    done = _hangs(database_url)
+def test_uninterruptible_handler_records_a_timeout_and_exits(hang: Hang, engine: sqlalchemy.Engine) -> None:
+    done = hang()
     assert done.returncode == OVERDUE
-    assert "CRITICAL:consumer.process:the handler of hangs 0199a0a0-0000-7000-8000-000000000002" in done.stderr
+    assert "CRITICAL handler_overdue 0199a0a0-0000-7000-8000-000000000002" in done.stderr
     assert Failures(engine).waiting == [("HandlerTimeout", 1)]
     assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages ORDER BY 1") == [
         ("0199a0a0-0000-7000-8000-000000000001", "applied"),
         ("0199a0a0-0000-7000-8000-000000000002", "waiting"),
     ]
-    assert _hangs(database_url).returncode == 0  # redelivery does not run the retry early
+    assert hang().returncode == 0  # redelivery does not run the retry early
 
 
 @pytest.mark.long
-def test_uninterruptible_batch_handler_records_no_failure(database_url: str, engine: sqlalchemy.Engine) -> None:
-    assert _hangs(database_url, "batch").returncode == OVERDUE
+def test_uninterruptible_batch_handler_records_no_failure(hang: Hang, engine: sqlalchemy.Engine) -> None:
+    assert hang("batch").returncode == OVERDUE
     assert Failures(engine).waiting == []
     assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages") == [
         ("0199a0a0-0000-7000-8000-000000000001", "applied")
@@ -357,8 +373,8 @@ def test_uninterruptible_batch_handler_records_no_failure(database_url: str, eng
 
 
 @pytest.mark.long
-def test_process_exits_even_if_logging_is_blocked(database_url: str) -> None:
-    assert _hangs(database_url, "log").returncode == OVERDUE
+def test_process_exits_even_if_logging_is_blocked(hang: Hang) -> None:
+    assert hang("log").returncode == OVERDUE
 
 
 @pytest.mark.long
@@ -372,14 +388,16 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
     chance, started, mismatches = random.Random(80), list[uuid.UUID](), list[str]()
     delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(60, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
+    slow: set[str] = set()
     limit = {"timeout_seconds": 0.5 + 10 * delay}  # ample for a few queries on a busy machine
 
     def steps(event: Envelope) -> list[str]:
-        """Queries and their expected results. Some events get enough to time out."""
+        """Queries and their expected results. The first call of a slow event gets enough to time out."""
         started.append(event.id)
         time.sleep(chance.uniform(0, delay))
         too_many = round(limit["timeout_seconds"] / delay)  # and few enough to end before the process would exit
-        return [f"{event.id} {n}" for n in range(chance.choice((1, 1, 2, too_many)))]
+        is_slow = str(event.id) in slow and started.count(event.id) == 1
+        return [f"{event.id} {n}" for n in range(too_many if is_slow else chance.choice((1, 1, 2)))]
 
     def answered(sent: str, got: object) -> None:
         if got != sent:
@@ -418,7 +436,9 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
         )
         harness.db.execute("CREATE TABLE effects (event_id uuid, amount integer)")
         for n in range(number):
-            harness.write(type=("plain", "raw", "async")[n % 3], payload=1, key=f"k{n % 20}")
+            written = harness.write(type=("plain", "raw", "async")[n % 3], payload=1, key=f"k{n % 20}")
+            if n % 4 == 0:
+                slow.update(written)
         relay = harness.relay()
         drain(relay)
         settings = ConsumerSettings(

@@ -10,6 +10,7 @@ from consumer import Consumer, Execute, Reject
 from consumer.testing import Rehearsal
 from outbox import Event
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, Note, Wallet
+from tests.support.failing_handlers import errors
 
 
 def observed(bank):
@@ -68,9 +69,13 @@ def test_tasks_started_by_an_async_handlers_hook_are_awaited(bank):
     assert sent == [1, 2]
 
 
-def test_after_commit_hook_times_out(bank, caplog):
-    listen(factory := sessionmaker(), "after_commit", lambda s: s.connection().exec_driver_sql("SELECT pg_sleep(10)"))
-    assert bank.run(adds, session_factory=factory, timeout_seconds=1) == ["applied"]
+def test_after_commit_hook_times_out(bank, caplog, clock):
+    def hang(session):
+        clock.start()
+        session.connection().exec_driver_sql("SELECT pg_sleep(30)")
+
+    listen(factory := sessionmaker(), "after_commit", hang)
+    assert bank.run(adds, session_factory=factory, timeout_seconds=0.1) == ["applied"]
     assert [record.exc_info[0].__name__ for record in caplog.records] == ["HandlerTimeout"]
 
 
@@ -101,14 +106,14 @@ def test_failing_after_commit_hook_is_logged_and_the_event_stays_applied(bank, c
     listen(factory := sessionmaker(), "after_commit", hook)
     assert bank.run(adds, adds, session_factory=factory) == ["applied"] * 2
     assert bank.notes == ["note"] * 2
-    assert "hook" in caplog.text
+    assert errors(caplog) == ["hook_failed"] * 2
 
 
 def test_failing_rollback_hook_does_not_hide_the_handlers_error(bank, caplog):
     listen(factory := sessionmaker(), "after_rollback", fail)
     outcomes = bank.run(lambda *given: (adds(*given), 1 / 0), adds, session_factory=factory)
     assert (outcomes, bank.failures) == (["retry", "applied"], [("ZeroDivisionError", 1)])
-    assert "hook failed" in caplog.text
+    assert errors(caplog) == ["hook_failed", "handler_failed"]
 
 
 def test_after_commit_hook_can_read_expired_objects(bank):

@@ -304,6 +304,14 @@ def test_undecodable_job_is_dead_lettered_once(db: psycopg.Connection[Any], data
 # --- batch sizes -----------------------------------------------------------------------------------------------------
 
 
+def grow_batches(worker: Worker, queue: RecordingQueue, monkeypatch: pytest.MonkeyPatch) -> list[uuid.UUID]:
+    """Complete enough jobs for the worker to claim 16 at a time, and return them."""
+    monkeypatch.setattr("consumer.worker.batch_size._PREFETCH_SECONDS", 3600)  # any job is fast by this measure
+    jobs = [queue.put(payload=0) for _ in range(1 + 4)]
+    drain(worker, lambda: queue.settled.keys() >= set(jobs))
+    return jobs
+
+
 @pytest.mark.long
 def test_slow_jobs_are_claimed_singly_and_fast_jobs_in_batches(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
@@ -332,21 +340,19 @@ def test_slow_job_does_not_delay_others(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When the slow job finishes, it commits and the jobs claimed with it are released."""
-    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.3)
-    consumer, by = mailer(), dict[uuid.UUID, str]()
+    consumer, started = mailer(), set[uuid.UUID]()
 
     @consumer.job("send")
     def send(job: Envelope, session: Any) -> None:
-        by[job.id] = threading.current_thread().name
+        started.add(job.id)
         time.sleep(job.payload)
 
     worker = start(consumer, claim_seconds=60)
-    for _ in range(200):
-        queue.put(payload=0)
-    drain(worker, lambda: len(by) == 200)
-    late, *rest = [queue.put(payload=0.6 if n == 0 else 0) for n in range(8)]
+    grow_batches(worker, queue, monkeypatch)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.05)
+    late, *rest = [queue.put(payload=0.1 if n == 0 else 0) for n in range(8)]
     worker.run_once()
-    assert by.keys() & {late, *rest} == {late}
+    assert started & {late, *rest} == {late}
     assert queue.last(late).status == "completed"
     assert [found.count for found in queue.claim("mailer", "other", QUEUE, 50, 10).deliveries] == [1] * 7
 
@@ -356,7 +362,6 @@ def test_slow_job_that_loses_its_connection_does_not_block_others(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A batch that exceeds its time budget and rolls back without progress is not released for being slow."""
-    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.1)
     consumer = mailer()
 
     @consumer.job("send")
@@ -367,11 +372,11 @@ def test_slow_job_that_loses_its_connection_does_not_block_others(
             session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
 
     worker = start(consumer, claim_seconds=60, max_deliveries=2, backoff_max_seconds=0.05)
+    first = grow_batches(worker, queue, monkeypatch)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.1)
+    fine, bad, *good = [queue.put(payload=n == 1) for n in range(8)]
     thread = threading.Thread(target=worker.run)
     thread.start()
-    first = [queue.put() for _ in range(200)]
-    eventually(lambda: len(queue.settled) == 200)
-    fine, bad, *good = [queue.put(payload=n == 1) for n in range(8)]
     try:
         eventually(lambda: {fine, *good} <= queue.settled.keys() and outcome(db, bad) == "dead")
     finally:

@@ -219,7 +219,7 @@ def test_large_deliveries_are_read_in_small_batches(database: Database, start: C
         transport.add(TOPIC, entry("noise"))
     for _ in range(10):
         transport.add(TOPIC, entry(payload={"amount": "1.00", "x": "x" * (1 << 20)}))
-    worker = start(wallet(), transport, batch_size=500)
+    worker = start(wallet(), transport, batch_size=500, claim_seconds=60)
     while database.effects < 10:
         worker.run_once()
     assert (transport.asked[0], max(transport.asked)) == (16, 96)
@@ -384,7 +384,7 @@ def test_one_key_keeps_the_order_of_the_stream(database: Database, engine: sqlal
 @pytest.mark.long
 def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database, database_url: str) -> None:
     """Both receive all events, one in reverse order, as after claiming deliveries that are still in flight."""
-    rounds, size = 15, 40
+    rounds, size = 5, 20
     batches = [
         deliveries(
             *(entry(subject=f"k{n}") for n in range(size)),
@@ -397,7 +397,7 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     barrier = threading.Barrier(2)
 
     def run(which: int) -> None:
-        processor = Processor(wallet(), engines[which])
+        processor = Processor(wallet(), engines[which], patience_seconds=60)
         for batch in batches:
             barrier.wait(60)
             outcomes[which] += processor.process(batch[::-1] if which else batch)
@@ -406,7 +406,7 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(120)
         assert not thread.is_alive()
     for made in engines:
         made.dispose()

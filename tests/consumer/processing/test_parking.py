@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -89,8 +90,9 @@ def test_unknown_type_is_logged_once(
         PARKED,
     ]
     processor.process(deliveries(entry("B"), first=5))
-    messages = [record.getMessage()[:18] for record in caplog.records if getattr(record, "action", "") == "no_handler"]
-    assert messages == ["no handler for 'B'", "no handler for 'C'"]
+    first, second = [record.getMessage() for record in caplog.records if getattr(record, "action", "") == "no_handler"]
+    assert "'B'" in first
+    assert "'C'" in second
     processor.reporter._unknown_types.update(map(str, range(1000)))  # a producer sends arbitrary types
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
@@ -257,9 +259,8 @@ def test_concurrent_processes_leave_no_version_parked(
     for n in (2, 1, 4, 3, 6, 5, 8, 7, 10, 9):
         for key in "ABC":
             transport.add(TOPIC, step(n, key=key))
-    workers = [start(sequence(SequenceHandler()), transport, batch_size=2) for _ in range(3)]
-    import threading
-
+    # A delivery whose lock wait times out runs again only when its claim expires.
+    workers = [start(sequence(SequenceHandler()), transport, batch_size=2, claim_seconds=5) for _ in range(3)]
     stop = threading.Event()
 
     def run(worker: Worker) -> None:

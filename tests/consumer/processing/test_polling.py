@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable
@@ -28,7 +29,7 @@ class CallRecordingTransport(MemoryTransport):
     def __init__(self, scan_seconds: float = 0.0) -> None:
         super().__init__()
         self.asked: list[str] = []
-        self._look = threading.Event()
+        self.scanned_at: list[float] = []
         self._scan_seconds = scan_seconds
 
     def read(self, *arguments: Any) -> list[Delivery]:
@@ -37,10 +38,11 @@ class CallRecordingTransport(MemoryTransport):
         return found
 
     def claim(self, *arguments: Any) -> Claim:
-        self._look.wait(self._scan_seconds)  # never set; simulates latency
+        time.sleep(self._scan_seconds)
         found = super().claim(*arguments)
         if arguments[2] == TOPIC:  # not the replay stream
             self.asked.append(f"claim {len(found.deliveries)}")
+            self.scanned_at.append(time.monotonic())
         return found
 
 
@@ -60,19 +62,19 @@ def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, star
     assert transport.asked == ["claim 2", "read 2"] * 4
 
 
-@pytest.mark.parametrize(("scan_seconds", "most"), [(0.0, 1000), (0.05, 2)])
-def test_long_pending_lists_are_scanned_less_often(
-    scan_seconds: float, most: int, database: Database, start: Callable[..., Worker]
-) -> None:
-    """A 50 ms scan delays the next one by 2.5 s instead of 20 ms."""
-    transport = CallRecordingTransport(scan_seconds)
+def test_pending_list_is_scanned_at_the_check_interval(database: Database, start: Callable[..., Worker]) -> None:
+    transport = CallRecordingTransport()
     worker = start(wallet(), transport, claim_seconds=60)
-    for _ in range(50):
-        worker.run_once()
-    scans = [asked for asked in transport.asked if asked.startswith("claim")]
-    assert len(transport.asked) - len(scans) == 50
-    assert len(scans) <= most
-    assert len(scans) > 10 or most == 2
+    eventually(lambda: not worker.run_once() and len(transport.scanned_at) > 10)
+
+
+def test_slow_scans_are_repeated_less_often(database: Database, start: Callable[..., Worker]) -> None:
+    """A 10 ms scan delays the next one by at least 500 ms instead of 20 ms. Reading continues meanwhile."""
+    transport = CallRecordingTransport(scan_seconds=0.01)
+    worker = start(wallet(), transport, claim_seconds=60)
+    eventually(lambda: not worker.run_once() and len(transport.scanned_at) == 2)
+    assert transport.scanned_at[1] - transport.scanned_at[0] >= 0.5
+    assert transport.asked[:2] == ["claim 0", "read 0"]
 
 
 def test_batch_size_limits_a_group_across_lanes(database: Database, start: Callable[..., Worker]) -> None:
@@ -126,12 +128,12 @@ def test_completed_iteration_counts_as_progress(database: Database, start: Calla
 
 
 def test_long_iteration_reports_progress(database: Database, start: Callable[..., Worker]) -> None:
-    seen: list[float] = []
+    calls: list[tuple[float, float]] = []  # the age of the last progress, and the time just after reading it
 
     def slow(event: Envelope, session: Any) -> None:
         loop = worker.pulses["worker-0"].check("worker-0", 30)
         assert str(event.id) in loop.why
-        seen.append(time.monotonic() - loop.seconds)
+        calls.append((loop.seconds, time.monotonic()))
         raise RuntimeError
 
     transport = MemoryTransport()
@@ -140,10 +142,10 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
     worker = start(bad(slow), transport)
     worker.pulses["worker-0"].start()
     assert worker.run_once() == {RETRY: 3}
-    assert seen[0] < seen[1] < seen[2]
+    assert [age <= now - before for (_, before), (age, now) in itertools.pairwise(calls)] == [True, True]
 
 
-def test_invalid_order_is_rejected(database: Database) -> None:
+def test_invalid_order_is_rejected() -> None:
     with pytest.raises(SettingsError, match=r"Order.LATEST or Order.NEXT, got 'latest'"):
         wallet().on("moved", order="latest")  # type: ignore[arg-type]
     wallet().on("moved", order=Order.LATEST)(rename)

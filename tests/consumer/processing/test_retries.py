@@ -363,10 +363,12 @@ def test_retries_work_with_any_datestyle(style: str, database: Database, databas
     engine.dispose()
 
 
-@pytest.mark.long
-def test_large_events_are_leased_in_small_batches(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_large_events_are_leased_in_small_batches(
+    database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.ledger.retries.LEASED_BYTES", 128 << 10)
     processor = Processor(fails(FailingHandler(ValueError())), engine)
-    large = [entry("bad", {"amount": base64.b64encode(os.urandom(6 << 20)).decode()}) for _ in range(5)]
+    large = [entry("bad", {"amount": base64.b64encode(os.urandom(48 << 10)).decode()}) for _ in range(5)]  # 64 KiB
     assert processor.process(deliveries(*large)) == [RETRY] * 5
     database.let_go()
     leased = [processor.due(60, 500)[0] for _ in range(3)]

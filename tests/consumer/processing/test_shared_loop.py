@@ -152,6 +152,7 @@ def test_cancellation_cancels_the_statement(how: str, call: CallHandler, engine:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         with pytest.raises(TimeoutError):
             async with session.begin_nested():
+                await session.execute(text("SELECT 1"))  # sends SAVEPOINT, which must not be cancelled
                 await sleep(session)
         await credit(event, session)
 

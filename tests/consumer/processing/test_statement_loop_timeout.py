@@ -22,7 +22,7 @@ def test_loop_over_quick_statements_stops_at_the_timeout(database_url, monkeypat
     @consumer.on("credited", raw=raw, timeout_seconds=0.02)
     def credit(event, target):
         with target.transaction() if raw else target.begin_nested():
-            for _ in range(300):
+            for _ in range(2000):
                 target.execute("SELECT pg_sleep(0.01)" if raw else text("SELECT pg_sleep(0.01)"))
         finished.append(event.id)
 

@@ -20,6 +20,8 @@ from psycopg.pq import TransactionStatus
 from consumer.processing import timeouts
 from consumer.processing.timeouts import HandlerWatchdog, _Interrupt
 from outbox.errors import HandlerTimeout
+from tests.support.handler_clock import HandlerClock
+from tests.support.waiting import eventually
 
 
 class Info:
@@ -124,7 +126,12 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
 @pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> None:
     ended = _race(watchdog, 1000)
-    assert min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
+
+    def covers_each_ending() -> bool:
+        ended.update(_race(watchdog, 100))
+        return min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
+
+    eventually(covers_each_ending)  # a watchdog without CPU time interrupts nothing
 
 
 @pytest.mark.extended
@@ -223,24 +230,23 @@ def test_logging_locks_are_released_after_reconfiguration() -> None:
         log.removeHandler(handler)
 
 
-@pytest.mark.long
 def test_late_interrupt_does_not_reach_the_caller(watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog decides to interrupt, but does so only after the call has finished."""
-    raise_in, late = timeouts._raise_in, 0
+    raise_in, decided, raised = timeouts._raise_in, threading.Event(), threading.Event()
 
-    def slowly(thread: int, kind: type[BaseException] | None) -> None:
+    def late(thread: int, kind: type[BaseException] | None) -> None:
         if kind is not None:
-            time.sleep(0.03)
+            decided.set()
+            eventually(lambda: watchdog.expired_seconds is None)
+            time.sleep(0.05)  # time for the call to return, if it did not wait for the watchdog
         raise_in(thread, kind)
+        if kind is not None:
+            raised.set()
 
-    monkeypatch.setattr(timeouts, "_raise_in", slowly)
-    for _ in range(20):
-        try:
-            limited(watchdog, lambda: spin(0.02), 0.01)
-        except HandlerTimeout:
-            late += 1
-        spin(0.04)
-    assert late > 0
+    monkeypatch.setattr(timeouts, "_raise_in", late)
+    with pytest.raises(HandlerTimeout):
+        limited(watchdog, lambda: decided.wait(60), 0.01)
+    assert raised.wait(60)
 
 
 @pytest.fixture
@@ -252,58 +258,62 @@ def discarded() -> Iterator[list[object]]:
     sys.unraisablehook = before
 
 
-def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
+def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClock) -> None:
+    finalized: list[bool] = []
+
     class Slow:
         def __del__(self) -> None:
-            spin(0.01)
+            clock.start()
+            eventually(lambda: watchdog.expired_seconds)
+            time.sleep(5 * timeouts.TICK_SECONDS)
+            finalized.append(True)
 
     def work() -> None:
-        while True:
-            Slow()
-            spin(0.01)
+        Slow()
+        spin(60)
 
-    for _ in range(10):
-        with pytest.raises(HandlerTimeout):
-            limited(watchdog, work, 0.005)
-    assert len(discarded) <= 5  # close to none; half without the finalizer check
+    with pytest.raises(HandlerTimeout):
+        limited(watchdog, work, 0.005)
+    assert finalized
 
 
-@pytest.mark.long
-def test_discarded_interrupt_is_raised_again(watchdog: HandlerWatchdog, discarded: list[object]) -> None:
+def test_discarded_interrupt_is_raised_again(
+    watchdog: HandlerWatchdog, discarded: list[object], clock: HandlerClock
+) -> None:
     """Python discards exceptions in garbage collector callbacks."""
+    worker = threading.current_thread()
 
     def slow(phase: str, info: dict[str, int]) -> None:
-        spin(0.01)
+        if threading.current_thread() is worker:
+            gc.callbacks.remove(slow)
+            clock.start()
+            eventually(lambda: False)
 
     def work() -> None:
-        while True:
+        gc.callbacks.append(slow)
+        while slow in gc.callbacks:  # `collect` does nothing while another thread collects
             gc.collect(0)
-            spin(0.005)
+        eventually(lambda: False)
 
-    gc.callbacks.append(slow)
-    try:
-        for _ in range(20):
-            with pytest.raises(HandlerTimeout):
-                limited(watchdog, work, 0.005)
-            if _Interrupt in discarded:
-                break
-    finally:
-        gc.callbacks.remove(slow)
+    with pytest.raises(HandlerTimeout) as caught:
+        limited(watchdog, work, 0.005)
     assert _Interrupt in discarded
+    assert isinstance(caught.value.__cause__, _Interrupt)
 
 
-def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
+def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClock) -> None:
     cleaned_up: list[str] = []
 
     def work() -> None:
         try:
+            clock.start()
             spin(60)
         finally:
             try:
                 raise LookupError
             except LookupError:
-                spin(0.7)
-            spin(0.7)
+                time.sleep(1.2 * timeouts.REPEAT_SECONDS)
+            time.sleep(5 * timeouts.TICK_SECONDS)
             cleaned_up.append("up")
 
     with pytest.raises(HandlerTimeout):
@@ -338,10 +348,10 @@ def test_previous_deadline_does_not_affect_the_next_call(watchdog: HandlerWatchd
 
 def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
     """Individual calls neither start nor wake a thread."""
-    threads = {thread.ident for thread in threading.enumerate()}
+    threads = set(threading.enumerate())
     for _ in range(1000):
         limited(watchdog, nothing, 30)
-    assert len({thread.ident for thread in threading.enumerate()} - threads) == 1
+    assert len(set(threading.enumerate()) - threads) == 1
 
 
 def test_failing_callback_does_not_disable_the_timeout(

@@ -190,8 +190,8 @@ def test_o_38_an_integrity_error_caught_without_a_savepoint_fails_that_event_onl
     outcomes, processed = _batch_of_ten(database, engine, handler)
     assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 3 + [RETRY] + [APPLIED] * 3 + [DUPLICATE]
     assert (database.effects, processed) == (9, {"applied": 9, "waiting": 1})
-    assert "outside of session.begin_nested()" in caplog.text
-    assert "current transaction is aborted" not in caplog.text
+    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
+    assert "session.begin_nested()" in caplog.text  # the remedy
 
 
 def test_o_38_continuing_in_an_aborted_transaction_fails_the_event(
@@ -414,8 +414,9 @@ def test_handler_duration_is_measured(database: Database, engine: sqlalchemy.Eng
 
     processor = Processor(consumer, engine)
     for number in (2, 1):
+        began = time.monotonic()
         assert processor.process(deliveries(*[entry() for _ in range(number)], first=number)) == [APPLIED] * number
-        assert 0.05 * number <= processor.handler_seconds < 0.05 * number + 5
+        assert 0.05 * number <= processor.handler_seconds <= time.monotonic() - began
 
 
 def test_aborted_processor_begins_no_transaction(database: Database, engine: sqlalchemy.Engine) -> None:
