@@ -6,20 +6,13 @@ import asyncio
 import os
 import random
 import signal
-import subprocess
-import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from decimal import Decimal
-from pathlib import Path
 from typing import Any
 
 import psycopg
-import pydantic
 import pytest
 import sqlalchemy
 from sqlalchemy import text
@@ -29,12 +22,11 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Retry
 from consumer.processing import timeouts
 from consumer.processing.outcomes import Outcome
-from consumer.processing.processor import OVERDUE, Processor
+from consumer.processing.processor import Processor
 from consumer.runtime.slots import allocate_slots
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from outbox.errors import HandlerTimeout
-from tests.support import forkserver
 from tests.support.handler_clock import HandlerClock
 from tests.support.invocation import (
     Account,
@@ -49,7 +41,6 @@ from tests.support.invocation import (
 )
 from tests.support.invocation import call as call
 from tests.support.invocation import engine as engine
-from tests.support.paths import ROOT
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually, fault_seconds
@@ -249,132 +240,6 @@ def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) 
     assert balance(engine) == 2
     assert Failures(engine).waiting == [("HandlerTimeout", 1)]
     assert processor.process(batch) == [Outcome.DUPLICATE] * 3
-
-
-@dataclass
-class Payment:
-    amount: Decimal
-    payer: str = "somebody"
-
-
-class Refund(pydantic.BaseModel):
-    amount: Decimal
-
-
-def test_typed_payloads_are_decoded_and_mismatches_dead_lettered(
-    engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
-) -> None:
-    seen: list[Any] = []
-    consumer = Consumer("kinds", topics=["accounts"])
-
-    @consumer.on("paid")
-    def paid(event: Envelope[Payment], session: Session) -> None:
-        seen.append(event.payload)
-
-    @consumer.on("refunded")
-    async def refunded(event: Envelope[Refund], session: AsyncSession) -> None:
-        seen.append(event.payload)
-
-    @consumer.on_batch("paid.often")
-    def paid_often(events: list[Envelope[Payment]], session: Session) -> None:
-        seen.append(sum(event.payload.amount for event in events))
-
-    good, bad = '{"amount": "0.10"}', '{"amount": "0.10", "payer": 9007199254740881}'
-    batch = [
-        delivery("paid", good),
-        delivery("paid", bad),
-        delivery("refunded", good),
-        delivery("refunded", "9007199254740881"),
-    ]
-    batch += [delivery("paid.often", good), delivery("paid.often", bad), delivery("paid.often", good)]
-    applied, dead = Outcome.APPLIED, Outcome.DEAD
-    processor = Processor(consumer, engine)
-    assert processor.process(batch) == [applied, dead, applied, dead, applied, dead, applied]
-    assert seen == [Payment(Decimal("0.10")), Refund(amount=Decimal("0.10")), Decimal("0.20")]
-    assert Failures(engine).dead == [
-        ("payload", "payload.payer: Expected `str`, got `int`"),
-        ("payload", "payload: model_type"),
-        ("payload", "payload.payer: Expected `str`, got `int`"),
-    ]
-    assert "9007199254740881" not in caplog.text
-    assert processor.process(batch) == [Outcome.DUPLICATE] * 7
-
-
-_HANGS = """
-import logging, os, sys
-from consumer import Consumer
-from consumer.processing import processor, timeouts
-from outbox import schema
-from outbox.transport import Delivery
-from tests.support.handler_clock import HandlerClock
-timeouts._GRACE_SECONDS, timeouts.time = 0.2, HandlerClock()
-processor._EXIT_SECONDS = 0.2 if "log" in sys.argv else 90
-logging.basicConfig(format="%(levelname)s %(action)s %(event_id)s")
-consumer = Consumer("kinds", topics=["accounts"])
-held = os.pipe()
-
-@consumer.on("credited")
-def credited(event, session):
-    pass
-
-def hang(event, session):
-    for handler in logging.getLogger().handlers:
-        if "log" in sys.argv:
-            handler.acquire()  # blocks all logging
-    timeouts.time.start()
-    os.read(held[0], 1)
-
-if "batch" in sys.argv:
-    consumer.on_batch("hangs", timeout_seconds=0.1)(hang)
-else:
-    consumer.on("hangs", timeout_seconds=0.1)(hang)
-engine = schema.engine(sys.argv[1], "hangs")
-deliveries = [Delivery("accounts", f"{n}-0", {k.encode(): v.encode() for k, v in
-    {"id": id, "type": type, "subject": "A", "data": "1"}.items()}) for n, (id, type) in enumerate(
-    [("0199a0a0-0000-7000-8000-000000000001", "credited"), ("0199a0a0-0000-7000-8000-000000000002", "hangs"),
-     ("0199a0a0-0000-7000-8000-000000000003", "hangs")], 1)]
-processor.Processor(consumer, engine, patience_seconds=60).process(deliveries[: 3 if "batch" in sys.argv else 2])
-"""
-
-
-Hang = Callable[..., subprocess.CompletedProcess[str]]
-
-
-@pytest.fixture
-def hang(database_url: str, tmp_path: Path) -> Hang:
-    """Runs a process whose handler blocks in a system call."""
-    (tmp_path / "hangs.py").write_text(_HANGS)
-    return lambda *how: forkserver.run(
-        [sys.executable, "-m", "hangs", database_url, *how],
-        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=100,
-    )  # fmt: skip
-
-
-@pytest.mark.long
-def test_uninterruptible_handler_records_a_timeout_and_exits(hang: Hang, engine: sqlalchemy.Engine) -> None:
-    done = hang()
-    assert done.returncode == OVERDUE
-    assert "CRITICAL handler_overdue 0199a0a0-0000-7000-8000-000000000002" in done.stderr
-    assert Failures(engine).waiting == [("HandlerTimeout", 1)]
-    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages ORDER BY 1") == [
-        ("0199a0a0-0000-7000-8000-000000000001", "applied"),
-        ("0199a0a0-0000-7000-8000-000000000002", "waiting"),
-    ]
-    assert hang().returncode == 0  # redelivery does not run the retry early
-
-
-@pytest.mark.long
-def test_uninterruptible_batch_handler_records_no_failure(hang: Hang, engine: sqlalchemy.Engine) -> None:
-    assert hang("batch").returncode == OVERDUE
-    assert Failures(engine).waiting == []
-    assert Failures(engine).all("SELECT event_id::text, outcome FROM processed_messages") == [
-        ("0199a0a0-0000-7000-8000-000000000001", "applied")
-    ]
-
-
-@pytest.mark.long
-def test_process_exits_even_if_logging_is_blocked(hang: Hang) -> None:
-    assert hang("log").returncode == OVERDUE
 
 
 @pytest.mark.long

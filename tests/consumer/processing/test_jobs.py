@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable
 from typing import Any
 
 import psycopg
@@ -16,111 +14,18 @@ import pytest
 from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Reject, Retry
-from consumer.ledger import Operations
-from consumer.operations.jobs import Cancelled, cancel
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable, TransportUnavailable
 from outbox.postgres import connections
-from outbox.transport import Delivery, MemoryTransport, Settled
+from outbox.transport import Delivery, Settled
+from tests.support.recording_queue import QUEUE, SOON, RecordingQueue, drain, mailer, outcome, put_in_ledger
+from tests.support.recording_queue import db as db
+from tests.support.recording_queue import queue as queue
+from tests.support.recording_queue import start as start
 from tests.support.waiting import eventually
-
-QUEUE = "queue/mail"
-SOON = Retry(attempts=1000, first_seconds=0.02, longest_seconds=0.02)
-
-
-class RecordingQueue(MemoryTransport):
-    """Records job statuses. Status updates and releases can be made to fail."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.settled: dict[uuid.UUID, list[Settled]] = {}
-        self.status: dict[uuid.UUID, str] = {}
-        self.fails = False
-        self.acks_fail = 0
-
-    def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
-        assert settled is not None
-        if self.acks_fail:
-            self.acks_fail -= 1
-            raise TransportUnavailable("Redis: no reply", "TimeoutError")
-        for delivery, each in zip(deliveries, settled, strict=True):
-            self.settled.setdefault(uuid.UUID(delivery.fields[b"id"].decode()), []).append(each)
-        super().ack(group, deliveries)
-
-    def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        if self.fails:
-            raise TransportUnavailable("Redis: away", "ConnectionError")
-        assert stream == QUEUE
-        for job, each in ended.items():
-            self.settled.setdefault(job, []).append(each)
-
-    def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        assert queue == "mail"
-        if self.fails:
-            raise TransportUnavailable("Redis: away", "ConnectionError")
-        was = self.status.get(job_id)
-        self.status[job_id] = "cancelled"
-        return was
-
-    def put(self, kind: str = "send", payload: Any = None, stream: str = QUEUE, **fields: Any) -> uuid.UUID:
-        job = fields.pop("id", None) or uuid7()
-        wire = {"id": job, "type": kind, "data": json.dumps(payload)} | fields
-        self.add(stream, {name.encode(): str(value).encode() for name, value in wire.items()})
-        return uuid.UUID(str(job))
-
-    def last(self, job: uuid.UUID) -> Settled:
-        return self.settled[job][-1]
-
-
-@pytest.fixture
-def queue() -> RecordingQueue:
-    return RecordingQueue()
-
-
-@pytest.fixture
-def db(database_url: str) -> Iterator[psycopg.Connection[Any]]:
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE TABLE public.sent (id uuid)")
-        yield connection
-
-
-@pytest.fixture
-def start(database_url: str, queue: RecordingQueue) -> Iterator[Callable[..., Worker]]:
-    with ExitStack() as stack:
-
-        def make(consumer: Consumer, **options: Any) -> Worker:
-            settings = {"check_seconds": 0.02, "block_seconds": 0.02} | options
-            worker = Worker(
-                consumer,
-                ConsumerSettings(database_url=database_url, redis_url="redis://unused", **settings),
-                transport=queue,
-            )
-            stack.callback(worker.close)
-            return worker
-
-        yield make
-
-
-def mailer(**options: Any) -> Consumer:
-    return Consumer("mailer", queues=["mail"], **({"retry": SOON} | options))
-
-
-def outcome(db: psycopg.Connection[Any], job: uuid.UUID) -> str | None:
-    row = db.execute("SELECT outcome FROM processed_messages WHERE event_id = %s", (job,)).fetchone()
-    return row and row[0]
-
-
-def put_in_ledger(db: psycopg.Connection[Any], job: uuid.UUID, outcome: str) -> None:
-    db.execute("INSERT INTO processed_messages (consumer, event_id, outcome) VALUES ('mailer', %s, %s)", (job, outcome))
-
-
-def drain(worker: Worker, done: Callable[[], bool]) -> None:
-    eventually(lambda: worker.run_once() is not None and done())
-
 
 # --- outcomes --------------------------------------------------------------------------------------------------------
 
@@ -403,165 +308,3 @@ def test_jobs_are_claimed_singly_from_multiple_queues(
         queue.put(stream=f"queue/{name}")
     drain(start(consumer), lambda: len(claimed) == 6)
     assert claimed == [1] * 6
-
-
-# --- cancelling ----------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def cancelled(db: psycopg.Connection[Any], queue: RecordingQueue) -> Callable[[uuid.UUID], Cancelled]:
-    return lambda job: cancel(db, Operations("mailer"), queue, "mail", job)
-
-
-def test_cancellation_survives_redis_data_loss(
-    db: psycopg.Connection[Any],
-    queue: RecordingQueue,
-    start: Callable[..., Worker],
-    cancelled: Callable[[uuid.UUID], Cancelled],
-) -> None:
-    """This includes jobs that are not yet published or are already claimed."""
-    consumer, ran = mailer(), list[uuid.UUID]()
-    consumer.job("send")(lambda job, session: ran.append(job.id))
-    job, unpublished = uuid7(), uuid7()
-    queue.status[job] = "delayed"
-    assert cancelled(job) == Cancelled("cancelled", "delayed")
-    assert cancelled(job) == Cancelled("cancelled", "cancelled")
-    queue.fails = True
-    assert cancelled(unpublished) == Cancelled("cancelled")  # without updating Redis
-    for each in (job, unpublished):
-        queue.put(id=each)
-    good = queue.put()
-    drain(start(consumer), lambda: good in queue.settled)
-    assert ran == [good]
-    assert queue.settled[job] == queue.settled[unpublished] == [Settled("cancelled")]
-
-
-def test_retry_can_be_cancelled_even_when_leased(
-    db: psycopg.Connection[Any],
-    queue: RecordingQueue,
-    start: Callable[..., Worker],
-    cancelled: Callable[[uuid.UUID], Cancelled],
-    database_url: str,
-) -> None:
-    consumer, tries = mailer(retry=Retry(first_seconds=60, longest_seconds=60)), list[uuid.UUID]()
-
-    @consumer.job("send")
-    def send(job: Envelope, session: Any) -> None:
-        tries.append(job.id)
-        raise ValueError
-
-    waits, leased = queue.put(), queue.put()
-    drain(start(consumer), lambda: len(tries) == 2)
-    engine = connections.engine(database_url, "handlers")
-    processor = Processor(consumer, engine)
-    db.execute("UPDATE message_failures SET next_attempt_at = now() WHERE event_id = %s", (leased,))
-    ((lease,), _) = processor.due(60, 10)
-    for job in (waits, leased):
-        assert cancelled(job) == Cancelled("cancelled", "waiting")
-        assert queue.last(job) == Settled("cancelled")
-        assert outcome(db, job) == "cancelled"
-    assert processor.process([lease]) == [Outcome.DUPLICATE]
-    engine.dispose()
-    assert sorted(tries) == sorted([waits, leased])
-    assert db.execute("SELECT FROM message_failures").fetchall() == []
-
-
-@pytest.mark.parametrize(
-    ("before", "status"), [("applied", "completed"), ("dead", "failed"), ("cancelled", "cancelled")]
-)
-def test_finished_job_cannot_be_cancelled(
-    db: psycopg.Connection[Any], cancelled: Callable[[uuid.UUID], Cancelled], before: str, status: Any
-) -> None:
-    job = uuid7()
-    put_in_ledger(db, job, before)
-    assert cancelled(job) == Cancelled(status)
-    assert outcome(db, job) == before
-
-
-@pytest.mark.parametrize("waited", [False, True])
-def test_running_job_cannot_be_cancelled_and_runs_once(
-    db: psycopg.Connection[Any],
-    queue: RecordingQueue,
-    start: Callable[..., Worker],
-    cancelled: Callable[[uuid.UUID], Cancelled],
-    monkeypatch: pytest.MonkeyPatch,
-    waited: bool,
-) -> None:
-    """On the first attempt or a retry. Cancellation does not wait for the job to finish."""
-    monkeypatch.setattr("consumer.operations.jobs._LOCK_TIMEOUT_SECONDS", 0.1)
-    consumer, running, end = mailer(), threading.Event(), threading.Event()
-    tries: list[int] = []
-
-    @consumer.job("send")
-    def send(job: Envelope, session: Any) -> None:
-        session.execute(text("INSERT INTO public.sent VALUES (:id)"), {"id": job.id})
-        tries.append(1)
-        if waited and len(tries) == 1:
-            raise ValueError
-        running.set()
-        assert end.wait(30)
-
-    job, worker = queue.put(), start(consumer)
-    thread = threading.Thread(target=worker.run)
-    thread.start()
-    try:
-        assert running.wait(30)
-        assert cancelled(job) == Cancelled("running")
-        end.set()
-        eventually(lambda: outcome(db, job) == "applied")
-        assert cancelled(job) == Cancelled("completed")
-    finally:
-        end.set()
-        worker.stop()
-        thread.join()
-    assert db.execute("SELECT id FROM public.sent").fetchall() == [(job,)]
-
-
-@pytest.mark.long
-def test_racing_job_is_either_cancelled_or_run(
-    db: psycopg.Connection[Any],
-    queue: RecordingQueue,
-    start: Callable[..., Worker],
-    database_url: str,
-) -> None:
-    """Three workers race with three cancelling clients. Every second job fails its first attempt."""
-    consumer, failed = mailer(), set[uuid.UUID]()
-
-    @consumer.job("send")
-    def send(job: Envelope, session: Any) -> None:
-        session.execute(text("INSERT INTO public.sent VALUES (:id)"), {"id": job.id})
-        if job.payload and job.id not in failed:
-            failed.add(job.id)
-            raise ValueError
-
-    jobs = [queue.put(payload=n % 2) for n in range(150)]
-    ends: list[dict[uuid.UUID, Cancelled]] = [{}, {}, {}]
-    workers = [start(consumer) for _ in range(3)]
-
-    def cancels(found: dict[uuid.UUID, Cancelled], some: Sequence[uuid.UUID]) -> None:
-        with psycopg.connect(database_url, autocommit=True) as connection:
-            for job in some:
-                found[job] = cancel(connection, Operations("mailer"), queue, "mail", job)
-
-    threads = [threading.Thread(target=worker.run) for worker in workers]
-    threads += [
-        threading.Thread(target=cancels, args=(found, some))
-        for found, some in zip(ends, (jobs[::-1], jobs[50:], jobs[::3]), strict=True)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads[3:]:
-        thread.join()
-    finished = "SELECT count(*) = 150 FROM processed_messages WHERE outcome IN ('applied', 'cancelled')"
-    eventually(lambda: bool(db.execute(finished).fetchone() == (True,)))
-    for worker in workers:
-        worker.stop()
-    for thread in threads[:3]:
-        thread.join()
-    sent = Counter(row[0] for row in db.execute("SELECT id FROM public.sent"))
-    assert set(sent.values()) <= {1}
-    for job in jobs:
-        assert (outcome(db, job) == "applied") == (job in sent)
-        message = {found[job].status for found in ends if job in found}
-        assert ("cancelled" not in message) if job in sent else message <= {"cancelled", "running"}
-    assert db.execute("SELECT FROM message_failures").fetchall() == []
