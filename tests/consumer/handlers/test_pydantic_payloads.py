@@ -349,9 +349,9 @@ def random_class(pick: random.Random, depth: int) -> tuple[Any, dict[str, Any]]:
     return type("Model", (BaseModel,), namespace | {"model_config": config}), data
 
 
-@pytest.mark.long
-def test_random_types_round_trip() -> None:
-    for seed in range(200):
+@pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 200), marks=pytest.mark.extended)], ids=str)
+def test_random_types_round_trip(seeds: range) -> None:
+    for seed in seeds:
         kind, data = random_class(random.Random(seed), depth=2)
         adapter, external = TypeAdapter(kind), json.dumps(data).encode()
         value = adapter.validate_json(external)

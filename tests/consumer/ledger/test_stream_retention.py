@@ -146,8 +146,15 @@ def test_rows_are_retained_while_a_stream_cannot_be_inspected(harness: RelayHarn
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("busy", [True, False])
-@pytest.mark.parametrize("name", [b"no\ngroup", b"late"])
+@pytest.mark.parametrize(
+    ("name", "busy"),
+    [
+        (b"no\ngroup", True),
+        (b"late", False),
+        pytest.param(b"no\ngroup", False, marks=pytest.mark.extended),
+        pytest.param(b"late", True, marks=pytest.mark.extended),
+    ],
+)
 def test_rows_are_retained_while_another_group_holds_stream_entries(
     harness: RelayHarness, name: bytes, busy: bool
 ) -> None:

@@ -29,6 +29,7 @@ from outbox.postgres import connections as postgres_connections
 from outbox.postgres import schema as schemas
 from outbox.transport import Delivery
 from pytest_outbox import missing, started
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.proxy import Proxy, When, port_of, through
 from tests.support.standby import base_backup, promote
 from tests.support.waiting import eventually
@@ -36,6 +37,12 @@ from tests.support.wal import BARRIER, LAZY_WAL, crash, wal_writer_suspended
 
 direct_and_pooled = pytest.mark.parametrize("system", ["direct", "pooled"], indirect=True)
 pooled = pytest.mark.parametrize("system", ["pooled"], indirect=True)
+
+
+def direct_and_pooled_with(*, extended: str) -> pytest.MarkDecorator:
+    """Like `direct_and_pooled`, where one of the two only repeats the other."""
+    kinds = [pytest.param(kind, marks=[pytest.mark.extended] * (kind == extended)) for kind in ("direct", "pooled")]
+    return pytest.mark.parametrize("system", kinds, indirect=True)
 
 
 class System:
@@ -112,7 +119,7 @@ def process_group(worker: Worker) -> Counter[Outcome]:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[PostgresServer]:
-    with started(PostgresServer, settings=LAZY_WAL) as running:
+    with started(CachedPostgres, settings=LAZY_WAL | {"shared_buffers": "16MB"}) as running:
         create_tables(running)
         yield running
 
@@ -154,7 +161,7 @@ def before(monkeypatch: pytest.MonkeyPatch) -> Before:
 
 
 @pytest.mark.long
-@direct_and_pooled
+@direct_and_pooled_with(extended="direct")
 def test_acknowledged_events_survive_a_crash(system: System) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
@@ -162,7 +169,7 @@ def test_acknowledged_events_survive_a_crash(system: System) -> None:
     system.assert_durable(1, 2, 3)
 
 
-@direct_and_pooled
+@direct_and_pooled_with(extended="pooled")
 def test_commits_lost_before_the_barrier_run_again(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
@@ -215,7 +222,7 @@ def test_lost_commits_run_again_before_later_events(system: System, before: Befo
     system.assert_durable(1, 2, 3, 4, 5)
 
 
-@direct_and_pooled
+@direct_and_pooled_with(extended="direct")
 def test_a_batch_does_not_overtake_lost_commits(system: System, before: Before) -> None:
     """A batch's BEGIN is not chained to the preceding COMMIT, so a pooler hides a crash between the two."""
 
@@ -232,7 +239,7 @@ def test_a_batch_does_not_overtake_lost_commits(system: System, before: Before) 
     system.assert_durable(1, 2, 3, 4)
 
 
-@direct_and_pooled
+@direct_and_pooled_with(extended="direct")
 def test_events_after_a_failure_do_not_overtake_lost_commits(system: System, before: Before) -> None:
     """No transaction is open after a rollback, so a pooler hides a crash at that moment."""
 
@@ -249,7 +256,7 @@ def test_events_after_a_failure_do_not_overtake_lost_commits(system: System, bef
     system.assert_durable(1, 3)
 
 
-@direct_and_pooled
+@direct_and_pooled_with(extended="pooled")
 @pytest.mark.parametrize("crashes_first", [False, True])
 def test_a_duplicate_of_another_workers_unflushed_commit(system: System, before: Before, crashes_first: bool) -> None:
     def interrupt() -> None:
@@ -269,7 +276,7 @@ def test_a_duplicate_of_another_workers_unflushed_commit(system: System, before:
     assert system.effects() == ([1] if crashes_first else [1, 2])
 
 
-@direct_and_pooled
+@direct_and_pooled_with(extended="pooled")
 @pytest.mark.parametrize(
     ("request_text", "when", "calls"),
     [

@@ -4,6 +4,7 @@ An event's payload lists its handler's steps. Steps log what they read, so leake
 """
 
 import asyncio
+import itertools
 import random
 from contextlib import suppress
 
@@ -197,8 +198,10 @@ def test_consumer_matches_a_plain_loop(bank, seed):
     deliveries = generate(seed)
     expected = plain_loop(bank, deliveries)
     assert expected[1].count("applied") > expected[1].count("retry") > 0
-    for batch_size in (1, 2, 7, len(deliveries)):
-        for prepare_threshold in (None, (2, 5, 0)[seed % 3]):
-            actual = consume(bank, deliveries, batch_size, prepare_threshold)
-            for ours, theirs in zip(actual, expected, strict=True):
-                assert ours == theirs, f"{batch_size=}, {prepare_threshold=}"
+    sizes, thresholds = (1, 2, 7, len(deliveries)), (None, (2, 5, 0)[seed % 3])
+    # The extended seeds run every combination.
+    combinations = itertools.product(sizes, thresholds) if seed else zip(sizes, itertools.cycle(thresholds))
+    for batch_size, prepare_threshold in combinations:
+        actual = consume(bank, deliveries, batch_size, prepare_threshold)
+        for ours, theirs in zip(actual, expected, strict=True):
+            assert ours == theirs, f"{batch_size=}, {prepare_threshold=}"

@@ -177,7 +177,11 @@ def scenario(name: str) -> list[Event]:
         *(pytest.param(f"random {n}", marks=pytest.mark.extended) for n in range(2, 12)),
     ],
 )  # fmt: skip
-def test_rehearsal_matches_the_worker(name: str, database_url: str, redis_url: str, prefix: str) -> None:
+def test_rehearsal_matches_the_worker(
+    name: str, database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for limit in ("_BATCH_SECONDS", "_OVERRUN_SECONDS"):  # a stall must not split the worker's batches
+        monkeypatch.setattr(f"consumer.worker.batch_size.{limit}", 3600.0)
     events = scenario(name)
     assert len(events) <= 16
     parts = [events, [*events[:3], event("any"), *events[-3:]]]  # redeliver some events
