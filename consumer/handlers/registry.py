@@ -9,12 +9,21 @@ from typing import Any, Literal, TypeVar, overload
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import check_context_function
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
-from consumer.handlers.validation import check_retry, check_sources, check_timeout, check_type, warn_of_pattern
+from consumer.handlers.validation import (
+    check_hook,
+    check_method,
+    check_name,
+    check_order,
+    check_retry,
+    check_sources,
+    check_start,
+    check_timeout,
+    check_type,
+    warn_of_pattern,
+)
 from outbox.envelope import is_queue
 from outbox.errors import SettingsError
-from outbox.transport import CONSUMER_NAME
 
 Handler = Callable[[Any, Any], object]
 Lifespan = Callable[
@@ -30,10 +39,9 @@ _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
 class Consumer:
     """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`).
 
-    The name identifies the Redis consumer group and the consumer's ledger rows.
-
     Args:
-        name: Up to 100 letters, digits and ``._/-``. Renaming creates a new consumer.
+        name: Identifies the Redis consumer group and the ledger rows, so renaming creates a new consumer. Up to 100
+            letters, digits and ``._/-``.
         topics: The topics to read.
         queues: The queues to read, instead of topics. A queue has one consumer.
         start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
@@ -60,15 +68,11 @@ class Consumer:
         retry: Retry | None = None,
         session_factory: Callable[..., Any] | None = None,
     ) -> None:
-        if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
-            raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
+        check_name(name)
         self.name = name
         self.topics = check_sources(name, topics, queues)
         self.has_queues = is_queue(self.topics[0])
-        if start not in (None, "earliest"):
-            raise SettingsError(f'start: must be "earliest" or None, got {start!r}')
-        if start and self.has_queues:
-            raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
+        check_start(start, has_queues=self.has_queues)
         self.start = start
         self.retry = check_retry(self.name, retry) or Retry()
         self.session_config = SessionConfig.from_factory(session_factory)
@@ -91,7 +95,6 @@ class Consumer:
         Each call has its own transaction, which also writes the ledger row, and a new Session of the annotated class.
         ``session.commit()`` flushes, but the transaction commits when the handler returns. If the handler raises or
         rolls back, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters it.
-
         The handler may return its last statement as an `Execute`, which saves a round trip.
 
         An ``async def`` handler gets an AsyncSession in the same transaction. If the event is annotated with
@@ -122,10 +125,8 @@ class Consumer:
     ) -> Callable[[F], F]:
         """Register a batch handler for set-based statements: ``handler(events, session)``.
 
-        The events share one transaction, so row locks are held for the whole batch. They are sorted by key, each key in
-        stream order; with `Order.LATEST`, only the newest event of each key is passed. A batch never changes the order
-        of one key's events of different types. If the handler raises, the transaction is rolled back and each half is
-        retried, until the failing events are isolated. Annotate typed payloads as ``list[Envelope[Payment]]``.
+        The events, a ``list[Envelope[Payment]]``, share one transaction and its row locks. They are sorted by key, each
+        key in stream order. A failed batch is rolled back and retried in halves, to isolate the failing events.
 
         Raises:
             SettingsError: As for `on`, or the order is `Order.KEY` or `Order.NEXT`, where a failure blocks its key.
@@ -144,11 +145,9 @@ class Consumer:
     ) -> Callable[[J], J]:
         """Register the handler of a job type: ``handler(job, session)``. This is the equivalent of `on` for queues.
 
-        The return value (any valid payload, up to 64 KiB of JSON) is the job's result, available to operators and
-        through `outbox.jobs.state`. Changes in the session's database take effect once. External effects, such as
-        emails or charges, may repeat if the process dies before the commit: use the job's ID as an idempotency key.
-
-        A handler that takes only the job, ``handler(job)``, runs without a transaction and at least once.
+        The return value (up to 64 KiB of JSON) is the job's result; see `outbox.jobs.state`. Changes in the session's
+        database take effect once, but external effects may repeat after a crash: use the job's ID as an idempotency
+        key. A handler that takes only the job, ``handler(job)``, runs without a transaction and at least once.
 
         Raises:
             SettingsError: As for `on`, the consumer reads topics, or `raw` is set for a handler without a session.
@@ -195,7 +194,7 @@ class Consumer:
         Raises:
             SettingsError: The consumer already has a wrapper, or the function is async or takes other arguments.
         """
-        self._check_context_function("around", self.wrapper, function, ("event", "session"), allow_async=False)
+        check_hook(self.name, "around", self.wrapper, function, ("event", "session"), allow_async=False)
         self.wrapper = function
         if self.dead_callback:
             self.dead_callback.around = function
@@ -218,20 +217,9 @@ class Consumer:
         Raises:
             SettingsError: The consumer already has a lifespan, or the function takes arguments.
         """
-        self._check_context_function("lifespan", self.lifespan_function, function, (), allow_async=True)
+        check_hook(self.name, "lifespan", self.lifespan_function, function, (), allow_async=True)
         self.lifespan_function = function
         return function
-
-    def _check_context_function(
-        self, method: str, existing: object, function: Any, parameters: tuple[str, ...], *, allow_async: bool
-    ) -> None:
-        try:
-            if existing is not None:
-                raise SettingsError("is the second one; a consumer has only one, so combine them")
-            check_context_function(function, parameters, allow_async=allow_async)
-        except SettingsError as error:
-            name = getattr(function, "__qualname__", function)
-            raise SettingsError(f"consumer {self.name}: the {method} function, {name}, {error}") from None
 
     def _register(
         self,
@@ -244,15 +232,8 @@ class Consumer:
         raw: bool = False,
     ) -> Callable[[J], J]:
         check_type(self.name, type)
-        if (method == "job") != self.has_queues:
-            raise SettingsError(
-                f"consumer {self.name}: {method} is for consumers of {'topics' if self.has_queues else 'queues'}"
-                + ("; use job for queues" if self.has_queues else "; use on or on_batch for topics")
-            )
-        if not isinstance(order, Order):
-            raise SettingsError(
-                f"consumer {self.name}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
-            )
+        check_method(self.name, method, has_queues=self.has_queues)
+        check_order(self.name, order)
         if timeout_seconds is not None:
             check_timeout(self.name, timeout_seconds)
         if type != CATCH_ALL:
@@ -276,10 +257,8 @@ class Consumer:
         """
         for type in types:
             check_type(self.name, type)
-            if type in self._table.handlers:
-                raise SettingsError(f"consumer {self.name}: {type!r} already has a handler")
+            self._table.ignore(type)
             warn_of_pattern(self.name, type)
-            self._table.ignored.add(type)
 
     @property
     def longest_timeout_seconds(self) -> float:

@@ -87,6 +87,12 @@ class HandlerTable:
             around=session.wrap(wrapper),
         )
 
+    def ignore(self, type: str) -> None:
+        """Mark a type as ignored. Raises SettingsError if it has a handler."""
+        if type in self.handlers:
+            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler")
+        self.ignored.add(type)
+
     def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
         """Apply a session configuration and a wrapper to every handler."""
         for type, handler in self.handlers.items():

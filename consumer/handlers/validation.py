@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from typing import Any
 
-from consumer.handlers.options import DAY_SECONDS, Retry
+from consumer.handlers.options import DAY_SECONDS, Order, Retry
+from consumer.handlers.signatures import check_context_function
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
+from outbox.transport import CONSUMER_NAME
 
 _log = logging.getLogger("consumer.handlers")
 
 
+def check_name(name: str) -> None:
+    if not isinstance(name, str) or not CONSUMER_NAME.fullmatch(name):
+        raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
+
+
 def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -> tuple[str, ...]:
     """Return the distinct topics, or the distinct queues with their prefix."""
-    for what, given in (("topics", topics), ("queues", queues)):
+    for argument, given in (("topics", topics), ("queues", queues)):
         if isinstance(given, str):
-            raise SettingsError(f"{what}: must be a list of {what}, not one string")
+            raise SettingsError(f"{argument}: must be a list of {argument}, not one string")
     topics, queues = list(topics), list(queues)
     if topics and queues:
         raise SettingsError(
@@ -32,6 +40,29 @@ def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -
     if not queues and any(map(is_queue, names)):
         raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
     return names
+
+
+def check_start(start: str | None, *, has_queues: bool) -> None:
+    if start not in (None, "earliest"):
+        raise SettingsError(f'start: must be "earliest" or None, got {start!r}')
+    if start and has_queues:
+        raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
+
+
+def check_method(consumer: str, method: str, *, has_queues: bool) -> None:
+    """Require `job` for a consumer of queues, and `on` or `on_batch` for a consumer of topics."""
+    if (method == "job") != has_queues:
+        raise SettingsError(
+            f"consumer {consumer}: {method} is for consumers of {'topics' if has_queues else 'queues'}"
+            + ("; use job for queues" if has_queues else "; use on or on_batch for topics")
+        )
+
+
+def check_order(consumer: str, order: Order) -> None:
+    if not isinstance(order, Order):
+        raise SettingsError(
+            f"consumer {consumer}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
+        )
 
 
 def check_type(consumer: str, type: str) -> None:
@@ -50,6 +81,19 @@ def check_retry(consumer: str, retry: Retry | None) -> Retry | None:
     if retry is not None and not isinstance(retry, Retry):
         raise SettingsError(f"consumer {consumer}: retry must be a Retry, got {retry!r}")
     return retry
+
+
+def check_hook(
+    consumer: str, method: str, existing: object, function: Any, parameters: tuple[str, ...], *, allow_async: bool
+) -> None:
+    """Check the signature of an `around` or `lifespan` function, and that there is no `existing` one."""
+    try:
+        if existing is not None:
+            raise SettingsError("is the second one; a consumer has only one, so combine them")
+        check_context_function(function, parameters, allow_async=allow_async)
+    except SettingsError as error:
+        name = getattr(function, "__qualname__", function)
+        raise SettingsError(f"consumer {consumer}: the {method} function, {name}, {error}") from None
 
 
 def warn_of_pattern(consumer: str, type: str) -> None:

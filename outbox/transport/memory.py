@@ -95,6 +95,12 @@ class _Stream:
     entries: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
     groups: dict[str, _Group] = field(default_factory=dict)
 
+    def append(self, fields: dict[bytes, bytes]) -> int:
+        """Add an entry and return its ID."""
+        self.added += 1
+        self.entries[self.added] = fields
+        return self.added
+
     def group_state(self, name: str) -> GroupState:
         group = self.groups[name]
         oldest = str(min(group.pending)) if group.pending else None
@@ -133,7 +139,7 @@ class MemoryTransport:
     def add(self, stream: str, fields: dict[bytes, bytes]) -> str:
         """Add an entry as an external client would, bypassing the relay. Return its receipt."""
         with self._changed:
-            receipt = self._add(self._streams.setdefault(stream, _Stream()), fields)
+            receipt = self._streams.setdefault(stream, _Stream()).append(fields)
             self._changed.notify_all()
             return str(receipt)
 
@@ -184,7 +190,7 @@ class MemoryTransport:
                 stream.info = replace(stream.info, replayed=(started, appends + 1))
             for run in part.runs:
                 for fields in run.entries():
-                    self._add(stream, fields)
+                    stream.append(fields)
             stream.marker = part.marker
             if part.events:
                 stream.info = replace(stream.info, lanes=part.lanes, keep_seconds=part.keep_seconds)
@@ -202,12 +208,6 @@ class MemoryTransport:
 
     def confirm(self, streams: Sequence[str]) -> None:
         """Do nothing: there is no persistence to wait for."""
-
-    @staticmethod
-    def _add(stream: _Stream, fields: dict[bytes, bytes]) -> int:
-        stream.added += 1
-        stream.entries[stream.added] = fields
-        return stream.added
 
     def inspect(
         self, stream: str, *, groups: Sequence[str] = (), keep_seconds: float | None = None, needed: int | None = None
