@@ -26,5 +26,6 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `django_orm`: makes Django's ORM join the transaction.
 * `other_connections`, `flask_sessions`: report writes that are outside the transaction.
 * `guard`: keeps a handler inside the transaction.
+* `driver_lock`: access to psycopg's connection lock.
 * `errors`, `outcomes`, `reporting`: classify a failure, choose between retry and dead letter, and log the result.
 """

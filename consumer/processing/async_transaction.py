@@ -25,7 +25,7 @@ import psycopg
 from sqlalchemy.orm import Session, scoped_session
 
 from consumer.handlers import Registered
-from consumer.processing import sessions, timeouts
+from consumer.processing import driver_lock, sessions, timeouts
 from consumer.processing.async_calls import AsyncCall
 from consumer.processing.async_savepoints import SavepointTracker
 from consumer.processing.calls import Contained
@@ -141,9 +141,10 @@ class TransactionCall(AsyncCall):
     def _serve(self, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
         raw: Any = self._raw
         session: Any = self.session
-        lock = raw.lock if isinstance(raw, psycopg.Connection) else None
-        if lock:
-            raw.lock, raw.wait = _ConnectionLock(self, lock), partial(self._wait, raw.wait)
+        restore_lock = None
+        if isinstance(self._raw, psycopg.Connection):
+            restore_lock = driver_lock.wrap(raw, partial(_ConnectionLock, self))
+            raw.wait = partial(self._wait, raw.wait)
         session.flush = partial(self._flush, session.flush)
         try:
             task = asyncio.run_coroutine_threadsafe(main(), process_loop())
@@ -157,8 +158,8 @@ class TransactionCall(AsyncCall):
             if self._canceller:
                 self._canceller.stop()
             del session.flush
-            if lock:
-                raw.lock = lock
+            if restore_lock:
+                restore_lock()
                 del raw.wait
 
     def _perform_requests(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import threading
 import traceback
 from functools import lru_cache
 from typing import Any, ClassVar
@@ -15,7 +14,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.ledger import Connection
 from consumer.ledger.session import transaction_tag
-from consumer.processing import timeouts
+from consumer.processing import driver_lock, timeouts
 from consumer.processing.pipeline import Statement, bind
 from outbox.errors import HandlerMisuse
 
@@ -103,13 +102,15 @@ class Guard:
                 traceback.clear_frames(link.__traceback__)
                 link = link.__cause__ or link.__context__
         self._raw.close()
-        self._raw.lock = threading.Lock()  # the command keeps the old lock, which even rollback() would wait for
+        driver_lock.abandon(self._raw)
         raise HandlerMisuse(_UNFINISHED) from error
 
     def _is_busy(self) -> bool:
         raw = self._raw
         return not raw.closed and bool(
-            raw.lock.locked() or raw.pgconn.transaction_status == TransactionStatus.ACTIVE or raw.pgconn.pipeline_status
+            driver_lock.is_held(raw)
+            or raw.pgconn.transaction_status == TransactionStatus.ACTIVE
+            or raw.pgconn.pipeline_status
         )
 
     def defer(self, context: AdaptContext, query: str, parameters: Any) -> bool:
