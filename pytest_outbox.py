@@ -338,12 +338,12 @@ def _engine(url: str, **options: Any) -> sqlalchemy.Engine:
 def _product(url: str) -> tuple[str, str]:
     """Return the server's product name and version."""
     from outbox.transport.redis.connect import connect
-    from outbox.transport.redis.servers import answer
+    from outbox.transport.redis.servers import run_command
 
     servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
     try:
         for server in servers.nodes().values():
-            lines = answer(server, "", (b"INFO", "server")).decode().splitlines()
+            lines = run_command(server, "", (b"INFO", "server")).decode().splitlines()
             info = dict(line.split(":", 1) for line in lines if ":" in line)
             product = "valkey" if "valkey_version" in info else "redis"
             return product.title(), info[f"{product}_version"]
@@ -354,14 +354,14 @@ def _product(url: str) -> tuple[str, str]:
 
 def _remove_keys(url: str, pattern: str) -> None:
     from outbox.transport.redis.connect import connect
-    from outbox.transport.redis.servers import answer
+    from outbox.transport.redis.servers import run_command
 
     servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
     try:
         for server in servers.nodes().values():
             cursor: Any = b"0"
             while True:
-                cursor, keys = answer(server, "", (b"SCAN", cursor, "MATCH", pattern, "COUNT", 1000))
+                cursor, keys = run_command(server, "", (b"SCAN", cursor, "MATCH", pattern, "COUNT", 1000))
                 server.run([(key, (b"UNLINK", key)) for key in keys])
                 if cursor == b"0":
                     break

@@ -157,9 +157,9 @@ def write(path: Path, results: dict[str, Any]) -> None:
 
 
 def merge(published: dict[str, Any], results: dict[str, Any]) -> dict[str, Any]:
-    """Replace the published suites that `results` has.
+    """Return `published` with the suites of `results` added or replaced.
 
-    If other suites remain, so does their environment, and a new suite that was measured in another one states its own.
+    If other suites remain, their environment is kept. A suite measured in a different environment stores its own.
     """
     environment = {key: found for key, found in results.items() if key != "suites"}
     if published["suites"].keys() <= results["suites"].keys():

@@ -3,6 +3,9 @@
 Applications declare `handlers`. `runtime` starts each `worker`, which reads deliveries and passes them to `processing`.
 `ledger` has the SQL for deduplication, retries and dead letters. `operations`, `cli` and `dashboard` are for operators.
 `django` and `flask` integrate those frameworks, `background` runs inside an application, and `testing` needs no server.
+
+`idempotency` deduplicates requests and webhooks. `settings` and `tables` define the configuration and the schema.
+`extension` serves the `outbox` commands. `dead_letters`, `jobs` and `reconcile` re-export public operations.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class _FlaskSession(HandlerSession):
             self._may_have_written = self._commit_called = False
 
     def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
-        """Route an explicit ``bind`` too, which the inherited method would use without asking `get_bind`."""
+        """Route an explicit ``bind`` too, which the inherited method would use without calling `get_bind`."""
         return super().connection({"bind": self.get_bind(**(bind_arguments or {}))}, execution_options)
 
     def other_engine(self, mapper: Any, clause: Any, bind: Any) -> Engine | None:

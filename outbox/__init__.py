@@ -1,8 +1,11 @@
 """Transactional outbox: record events in your business transaction, and a relay publishes them to Redis.
 
 `writer` records an `envelope.Event`. `relay` reads events through `store` (SQL) and publishes them through `transport`
-(Redis). `operations`, `doctor`, `metrics` and `cli` are for operators. `settings`, `telemetry`, `postgres` and `text`
-are shared with the consumer.
+(Redis). `operations`, `doctor`, `metrics` and `cli` are for operators, and reach the consumer through `extension`.
+`errors`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler` and `text` are shared with the consumer.
+
+Applications also use `jobs`, `migrate`, `tables`, `testing` and the `embedded` servers. `commands`, `logs`, `replay`
+and `schema` re-export public names.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
 * `monitoring`: ``status``, ``waiting`` and ``doctor``.
 * `pauses`: ``pause`` and ``resume``.
 * `recovery`: ``reconcile``, ``adopt`` and ``forget``.
-* `dead_letters`, `jobs`: the subcommands of ``dead`` and ``jobs``.
+* `dead_letters`, `jobs`, `gaps`: the subcommands of ``dead``, ``jobs`` and ``gaps``.
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
 """
 

@@ -6,7 +6,7 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `server`: the HTTP server.
 - `app`: the application factory.
 - `security`: login, request checks and security headers.
-- `status`, `dead_letters`, `jobs`: the pages.
+- `status`, `dead_letters`, `jobs`, `pauses`: the pages.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.
 - `database`: connections for pages that query PostgreSQL directly.

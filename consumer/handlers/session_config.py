@@ -1,4 +1,4 @@
-"""The kind of Session that a handler asks for, through ``session_factory`` and its annotation."""
+"""The class and options of a handler's Session, from ``session_factory`` and the handler's annotation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class SessionConfig:
     outer_wrapper: Callable[[Any, Any, Any], Iterator[None]] | None = None
 
     def wrap(self, around: Callable[[Any, Any], Any] | None) -> Callable[[Any, Any], Any] | None:
-        """Return the complete wrapper of a handler call, given the application's."""
+        """Return the application's ``around`` wrapper, nested inside the framework's `outer_wrapper` if that is set."""
         return partial(self.outer_wrapper, around) if self.outer_wrapper else around
 
     @classmethod

@@ -75,7 +75,7 @@ def pending_retry(letter: DeadLetter) -> ScheduledRetry:
     )  # fmt: skip
 
 
-def pending_letter(row: LeasedRetry, event: Envelope | None) -> DeadLetter | None:
+def stored_dead_letter(row: LeasedRetry, event: Envelope | None) -> DeadLetter | None:
     """Return the dead letter that `pending_retry` stored in a row, if any."""
     if row.dead_letter is None:
         return None

@@ -3,7 +3,9 @@
 * `dead_letters`: requeue and discard dead letters.
 * `jobs`: look up and cancel jobs.
 * `reconcile`: compare an outbox with a ledger.
-* `doctor`: diagnose a consumer's servers and tables. `checkpoint_checks` detects a restore or copy.
+* `pauses`: pause and resume a consumer.
+* `doctor`: diagnose a consumer's servers and tables. `startup` does so for all consumers of a process.
+* `checkpoint_checks`, `connection_checks`: detect a restore or copy, and too few connections.
 * `filters`: parse filters for dead letters and waiting events.
 * `views`: format dead letters, waiting events and jobs as text or JSON.
 """

@@ -24,7 +24,7 @@ _LOOKUP_BATCH = 100_000
 #: Allowed clock skew between the databases.
 _CLOCK_SKEW = timedelta(hours=1)
 _IN_MEMORY_BYTES = 1 << 20
-_READ_BATCH = 5000  # ids at a time
+_READ_BATCH = 5000  # entries per read of the temporary file
 
 
 class Found:

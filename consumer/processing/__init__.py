@@ -28,4 +28,5 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `guard`: keeps a handler inside the transaction.
 * `driver_lock`: access to psycopg's connection lock.
 * `errors`, `outcomes`, `reporting`: classify a failure, choose between retry and dead letter, and log the result.
+* `advice`: suggests fixes for known errors of other libraries.
 """

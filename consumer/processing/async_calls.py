@@ -25,8 +25,8 @@ _BLOCKING_SECONDS = 0.1
 timeouts.never_interrupt(__file__)
 
 
-class Steps(Coroutine[Any, Any, Any]):
-    """A coroutine that tells its call when it is running."""
+class TrackedSteps(Coroutine[Any, Any, Any]):
+    """Wraps a task's coroutine, and records in `AsyncCall.running` while one of its steps is executing."""
 
     def __init__(self, call: AsyncCall, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._call, self._coroutine = call, coroutine
@@ -80,7 +80,7 @@ class AsyncCall:
     def __init__(self, timeout_seconds: float | None, overdue: Callable[[], object]) -> None:
         self.timeout_seconds, self.overdue = timeout_seconds, overdue
         self.deadline = time.monotonic() + (timeout_seconds or math.inf)
-        self.running: Steps | None = None
+        self.running: TrackedSteps | None = None
         self.thread = self.step_count = 0
         self.expired = self.ended = self._cancelled = False
         self.lock = threading.Lock()
@@ -115,19 +115,19 @@ class AsyncCall:
         return result
 
     def expire(self) -> None:
-        """Begin to end the call. The watchdog calls this at the deadline, holding `lock`."""
+        """Mark the call as timed out and cancel its task. The watchdog calls this at the deadline, holding `lock`."""
         self.expired = True
         self.loop.call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
         self._cancelled = not self.ended and self._task.cancel()
 
-    def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> Steps:
-        return Steps(self, coroutine)
+    def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> TrackedSteps:
+        return TrackedSteps(self, coroutine)
 
     def _create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
         is_tracked = not self.ended and asyncio.iscoroutine(coroutine)
-        return asyncio.Task(Steps(self, coroutine) if is_tracked else coroutine, **options)
+        return asyncio.Task(TrackedSteps(self, coroutine) if is_tracked else coroutine, **options)
 
 
 class _Enforcement:

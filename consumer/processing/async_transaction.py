@@ -316,7 +316,7 @@ def current_call(session: Session) -> TransactionCall | None:
     """Return the call that the current task belongs to, or None outside the loop.
 
     Raises:
-        HandlerMisuse: The Session is not that call's.
+        HandlerMisuse: The current task's call does not own `session`.
     """
     if not is_on_loop():
         return None

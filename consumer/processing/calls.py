@@ -53,11 +53,11 @@ class Wrapped:
         self._wrapper, self._arguments = wrapper, (argument, session)
 
     def __enter__(self) -> None:
-        made = self._wrapper(*self._arguments)
-        manager = contextmanager(lambda: made)() if inspect.isgenerator(made) else made
+        value = self._wrapper(*self._arguments)
+        manager = contextmanager(lambda: value)() if inspect.isgenerator(value) else value
         if not isinstance(manager, AbstractContextManager):
             raise HandlerMisuse(
-                f"the around wrapper returned a {type(made).__name__}: it must yield once, or return a context manager"
+                f"the around wrapper returned a {type(value).__name__}: it must yield once, or return a context manager"
             )
         self._manager: AbstractContextManager[object] = manager
         manager.__enter__()

@@ -90,7 +90,7 @@ def _track_connections() -> None:
 
 
 class AliasFinder:
-    """Finds the aliases of the consumer's database by asking the servers, since host names and poolers may differ."""
+    """Finds the aliases of the consumer's database by querying the servers, since host names and poolers may differ."""
 
     def __init__(self) -> None:
         self._aliases: dict[str, AliasConfig | None] | None = None

@@ -162,7 +162,7 @@ class Invocation:
 
     @property
     def _target(self) -> Any:
-        """A synchronous handler's second argument."""
+        """Return the Session or connection to pass to a synchronous handler."""
         return self._raw if self._handler.raw else self._session
 
     def _finish(self, result: object, is_job: bool) -> JobResult:

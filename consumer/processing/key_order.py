@@ -9,21 +9,21 @@ from consumer.processing.outcomes import DEAD, HELD, PARKED, RETRY, Item, Outcom
 
 
 class StoppedKeys:
-    """Gives the later items of such a key their outcome without a transaction."""
+    """The keys that have an unfinished item. Their later items are held or parked without a transaction."""
 
     def __init__(self) -> None:
         self._held: set[OrderingKey] = set()  # an event has no ledger row, so PostgreSQL would let later ones pass
         self._blocked: set[OrderingKey] = set()  # a leased event stays in the key's backlog
 
     def reset(self, items: Iterable[Item]) -> None:
-        """Start again from the items' current outcomes."""
+        """Recompute the stopped keys from the items' current outcomes."""
         self._held, self._blocked = set(), set()
         for item in items:
             if item.outcome is not None:
                 self.record(item)
 
     def record(self, item: Item) -> None:
-        """Take note of an item's outcome."""
+        """Stop the item's key if the item is held, or if it was leased and remains in the key's backlog."""
         if item.outcome not in (HELD, RETRY, PARKED, DEAD) or (key := item.ordering_key) is None:
             return
         if item.leased_retry:

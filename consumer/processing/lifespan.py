@@ -96,16 +96,16 @@ def _log_failure(consumer: Consumer, error: BaseException) -> None:
 
 
 def _start(function: Callable[[], object] | None) -> _SyncContext | _AsyncContext:
-    made = function() if function else None
-    if inspect.isasyncgen(made):
-        return _AsyncContext(asynccontextmanager(lambda: made)())
-    if inspect.isgenerator(made):
-        return _SyncContext(contextmanager(lambda: made)())
-    if isinstance(made, AbstractAsyncContextManager):
-        return _AsyncContext(made)
-    if isinstance(made, AbstractContextManager):
-        return _SyncContext(made)
-    raise TypeError(f"it returned a {type(made).__name__}, but must yield once or return a context manager")
+    returned = function() if function else None
+    if inspect.isasyncgen(returned):
+        return _AsyncContext(asynccontextmanager(lambda: returned)())
+    if inspect.isgenerator(returned):
+        return _SyncContext(contextmanager(lambda: returned)())
+    if isinstance(returned, AbstractAsyncContextManager):
+        return _AsyncContext(returned)
+    if isinstance(returned, AbstractContextManager):
+        return _SyncContext(returned)
+    raise TypeError(f"it returned a {type(returned).__name__}, but must yield once or return a context manager")
 
 
 class _SyncContext:

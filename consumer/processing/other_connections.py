@@ -108,7 +108,7 @@ def _name(function: Any) -> str:
 
 
 def _is_same_database(theirs: Engine, ours: Engine) -> bool:
-    """Ask the servers, once per pair of engines, since host names and poolers may differ."""
+    """Compare the servers' identities, once per pair of engines, since host names and poolers may differ."""
     if not theirs.dialect.name == ours.dialect.name == "postgresql":
         return False
     known = _same_database.setdefault(ours.pool, WeakKeyDictionary())

@@ -20,7 +20,7 @@ from consumer.ledger import (
     ScheduledRetry,
     size,
 )
-from consumer.ledger.dead_letters import pending_letter
+from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.errors import class_name, location
 from outbox.envelope import Envelope
@@ -55,7 +55,7 @@ class Outcome(enum.StrEnum):
     IGNORED = "ignored"  # the consumer ignores its type
     DEAD = "dead"  # stored in dead_letters
     RETRY = "retry"  # stored in message_failures for a retry
-    PARKED = "parked"  # stored in message_failures until a handler arrives or its turn comes
+    PARKED = "parked"  # stored in message_failures until it has a handler and its predecessors are finished
     HELD = "held"  # left pending, usually because another transaction locks its rows
 
     __hash__ = str.__hash__  # Enum's is written in Python, and outcomes are counted per delivery
@@ -81,9 +81,9 @@ class Cause(enum.Enum):
     """The cause of a failure, which decides the limit that it counts against."""
 
     EVENT = enum.auto()  # Retry.attempts
-    TRANSIENT = enum.auto()  # none
-    CONNECTION = enum.auto()  # Limits.max_deliveries
-    PROCESS = enum.auto()  # Limits.max_deliveries
+    TRANSIENT = enum.auto()  # no limit
+    CONNECTION = enum.auto()  # ProcessingLimits.max_deliveries
+    PROCESS = enum.auto()  # ProcessingLimits.max_deliveries
 
 
 #: Dead-letter reasons of the causes that count against `ProcessingLimits.max_deliveries`.
@@ -172,7 +172,7 @@ class Item:
     @property
     def pending_dead_letter(self) -> DeadLetter | None:
         """The dead letter that an earlier transaction decided on, if it still awaits the `on_dead` callback."""
-        return pending_letter(self.leased_retry, self.event) if self.leased_retry else None
+        return stored_dead_letter(self.leased_retry, self.event) if self.leased_retry else None
 
     @property
     def is_single(self) -> bool:

@@ -80,7 +80,7 @@ class Runner:
         self._items: Sequence[Item] = ()
         self._stopped = StoppedKeys()
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
-        self._needs_barrier = False  # one that checks the whole group
+        self._needs_barrier = False  # the group must end with a barrier
         self._flushed_at = time.monotonic()
         self.single_seconds = 0.0
 
@@ -180,7 +180,7 @@ class Runner:
         following = self._queue[0] if self._queue else None
         durable = (
             self._durable
-            or has_hooks  # they act outside the database, on the strength of this commit
+            or has_hooks  # hooks have external effects, so the commit must not be lost
             or not (following or self._needs_barrier)  # cheaper than a barrier
             or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
             or _barrier_cannot_verify(outcomes)

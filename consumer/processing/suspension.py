@@ -16,12 +16,12 @@ from typing import Any
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]  # it ships no annotations
 
 from consumer.processing import timeouts
-from consumer.processing.async_calls import AsyncCall, Steps
+from consumer.processing.async_calls import AsyncCall, TrackedSteps
 
 timeouts.never_interrupt(__file__)
 
 
-class SuspendableSteps(Steps):
+class SuspendableSteps(TrackedSteps):
     """A task's coroutine, whose synchronous code may call `wait`.
 
     Attributes:
@@ -50,7 +50,7 @@ class SuspendableSteps(Steps):
                 on_cancel()
 
     def take_cancellation(self) -> BaseException | None:
-        """Return the postponed cancellation, unless `asyncio.timeout` has withdrawn it since."""
+        """Clear the cancellation that `wait` postponed, and return it unless `asyncio.timeout` has withdrawn it."""
         error, self._cancellation = self._cancellation, None
         return error if error and (task := asyncio.current_task()) and task.cancelling() else None
 

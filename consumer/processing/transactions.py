@@ -90,7 +90,7 @@ class Transactions:
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
             reply = error or results[-1]
-        elif not any(item.is_runnable or item.on_dead for item in unit):  # only these need the application's isolation
+        elif not any(item.is_runnable or item.on_dead for item in unit):  # only handlers need their own isolation level
             _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
             if error:
                 raise error
@@ -248,7 +248,7 @@ class Transactions:
         return connection
 
     def _is_unmodified(self, connection: sqlalchemy.Connection) -> bool:
-        """Whether the next event may share it. Execution options, such as a tenant's schema, must not carry over."""
+        """Whether the connection is open and has its original execution options, which the next event would inherit."""
         return not connection.closed and connection.get_execution_options() is self._options
 
     def _opening(self, unit: Unit) -> list[Statement]:

@@ -76,16 +76,16 @@ class Rehearsal:
             AssertionError: An event was dead-lettered or has no handler.
         """
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
-        dice = random.Random(result.seed)
+        rng = random.Random(result.seed)
         left = [self._delivery(event) for _ in range(times) for event in events]
         if shuffled:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
-            left = self._shuffled(left, dice)
+            left = self._shuffled(left, rng)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
         with LifespanUser(self._consumer):
             self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
             while left:
-                size = dice.randint(1, len(left)) if shuffled else len(left)
+                size = rng.randint(1, len(left)) if shuffled else len(left)
                 self._process(left[:size])
                 left = left[size:]
                 self._run_waiting([], tried)
@@ -101,14 +101,14 @@ class Rehearsal:
         self._receipts += 1
         return Delivery(event.topic, str(self._receipts), stream_fields(event))
 
-    def _shuffled(self, deliveries: Sequence[Delivery], dice: random.Random) -> list[Delivery]:
+    def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
         """Shuffle, then put the `Order.KEY` deliveries of each key back in order, in the places that they received."""
         items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
         in_order: dict[OrderingKey, deque[Delivery]] = defaultdict(deque)
         for item in items:
             if key := item.ordering_key:
                 in_order[key].append(item.delivery)
-        dice.shuffle(items)
+        rng.shuffle(items)
         return [in_order[key].popleft() if (key := item.ordering_key) else item.delivery for item in items]
 
     def _run_waiting(self, woken: Iterable[int], tried: Counter[int]) -> None:

@@ -37,7 +37,7 @@ _log = logging.getLogger("consumer.worker")
 
 #: Checks per takeover period.
 _CHECKS = 3
-#: A worker then continues in a new row. Under a long-lived snapshot, each update passes all old versions of its row.
+#: Updates after which a worker switches to a new row. Under a long-lived snapshot, each update scans all old versions.
 _CHECKPOINTS_PER_WRITER = 1000
 #: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
 _REMIND_SECONDS = 60.0
@@ -100,7 +100,7 @@ class Checkpointer:
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
-        self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it did not admit us
+        self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it refused this database
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
         self._positions_timer, self._refusal_log = Timer(), Timer()
         self.timer = Timer()
@@ -151,7 +151,7 @@ class Checkpointer:
         if self._writer and stored.seqs.get(self._writer.id, -1) < self._writer.seq:
             self._writer, self._reverted = None, True
         comparison = Comparison.of(found.values(), stored, self._takeover_seconds)
-        if not self._reverted:  # a worker that saw its own database go back in time is not on a copy
+        if not self._reverted:  # a database that lost this worker's own commits was restored, not copied
             self._admit(comparison)
 
         takes_over = self._reverted or (bool(comparison.foreign) and not comparison.is_contested)

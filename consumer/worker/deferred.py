@@ -20,7 +20,7 @@ _MAX_DELIVERIES, _MAX_BYTES = 10_000, 4 * READ_BYTES
 
 
 class DeferredKeys:
-    """Manages `HeldDeliveries.deferred`. `timer` is the time of the next attempt."""
+    """Defers the deliveries of blocked keys, in `HeldDeliveries.deferred`. `timer` is the time of the next attempt."""
 
     def __init__(self, context: WorkerContext, held: HeldDeliveries) -> None:
         self._consumer, self._held = context.consumer, held

@@ -87,7 +87,7 @@ class Fetcher:
             self.limits.timer.trigger()
 
     def continue_keys(self, items: Sequence[Item]) -> None:
-        """Schedule what follows the `Order.KEY` items among these: another attempt, or more of their key's backlog."""
+        """For each `Order.KEY` item, schedule another attempt if it was held, or else more of its key's backlog."""
         if not self._sequencer:
             return
         self._sequencer.deferred.defer(items)

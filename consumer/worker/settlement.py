@@ -1,4 +1,4 @@
-"""Act on the outcomes of processed deliveries: acknowledge them, report them, and schedule what follows."""
+"""Acknowledge processed deliveries, report their outcomes, and schedule retries and the next events of their keys."""
 
 from __future__ import annotations
 

@@ -108,11 +108,11 @@ class Subscription:
                     info = self._transport.info(stream)
                 except StreamUnusable:
                     continue
-                theirs = info.lanes
+                relay_lanes = info.lanes
                 self._check_retention(info)
-                if theirs is not None and theirs != ours and stream in streams_of(topic, theirs):
+                if relay_lanes is not None and relay_lanes != ours and stream in streams_of(topic, relay_lanes):
                     raise SettingsError(
-                        f"OUTBOX_LANES: the relay spreads topic {topic} over {theirs} lanes, "
+                        f"OUTBOX_LANES: the relay spreads topic {topic} over {relay_lanes} lanes, "
                         f"this consumer reads {ours}; "
                         "set the same for both"
                     )

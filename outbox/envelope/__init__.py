@@ -28,6 +28,7 @@ Modules:
 - `events`: The `Event`, `Job` and `Envelope` types.
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
+- `size`: Rejection of oversized payloads before they are encoded.
 - `wire_encoding`: Conversion of outbox rows to stream entries.
 - `wire_decoding`: Conversion of stream entries to envelopes.
 """

@@ -8,7 +8,7 @@ from contextlib import suppress
 from outbox.errors import SettingsError, StreamUnusable, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
-from outbox.relay.lease import seize
+from outbox.relay.lease import force_acquire
 from outbox.settings import RelaySettings
 from outbox.transport import Transport, streams_of
 
@@ -78,5 +78,5 @@ def new_epoch(settings: RelaySettings) -> int:
             epochs.append(found.epoch if found else 0)
         store.epochs.open(connection, max(epochs) + 1)
         transport.own(sorted(streams), store.epochs.identity(connection))
-        seize(store, connection, transport)
+        force_acquire(store, connection, transport)
         return max(epochs) + 1

@@ -178,8 +178,8 @@ def _filter(
     first, last = ends
     if first is None or last is None or (first.seq, last.seq) != selection.batches or first.seq > last.seq:
         newest, oldest = store.batches.newest(connection), store.batches.oldest_seq(connection)
-        there = f"the outbox has batches {oldest} to {newest.seq}" if newest else "the outbox has no batches"
-        raise SettingsError(f"batches: must be an ascending range of existing batches; {there}")
+        available = f"the outbox has batches {oldest} to {newest.seq}" if newest else "the outbox has no batches"
+        raise SettingsError(f"batches: must be an ascending range of existing batches; {available}")
     values = (first.prev, first.snap, first.after, last.prev, last.snap, last.last)
     return found | dict(zip(names, values, strict=True))
 

@@ -23,7 +23,7 @@ from outbox.postgres import connections
 from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, is_other_outbox, stale_reason
 from outbox.settings import RelaySettings
-from outbox.store import Connection, Group, Pause, Store, StreamHead, moves
+from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 
@@ -150,7 +150,7 @@ class _StoredState:
 
     groups: Mapping[str, Mapping[str, int]]  # last fully acknowledged batch, by stream and group
     ages: Mapping[tuple[str, str], float]
-    pauses: Mapping[str, Pause]
+    pauses: Mapping[str, StoredPause]
     dead: Counts | None
     waiting: Counts | None
     reported: Mapping[str, ConsumerStatus] = field(default_factory=dict)  # consumers whose tables are elsewhere

@@ -207,8 +207,8 @@ def refusal_reason(store: Store, connection: Connection, transport: Transport) -
     return candidate.refusal(transport) if candidate else None
 
 
-def seize(store: Store, connection: Connection, transport: Transport) -> None:
-    """Give the lease to this database unconditionally. Its next renewal clears a recorded refusal.
+def force_acquire(store: Store, connection: Connection, transport: Transport) -> None:
+    """Assign the lease to this database unconditionally. Its next renewal clears a recorded refusal.
 
     Raises:
         TransportError: Redis failed.

@@ -66,13 +66,13 @@ def judge(here: Database, record: LeaseRecord, lease: Lease | None, now: int, wa
     """Return why `here` may not take or renew the lease, or None if it may.
 
     Args:
-        watched_since: Since when the caller has been reading the lease without interruption. After a refusal, earlier
-            silence does not count: the holder may have been unable to reach Redis.
+        watched_since: The start of the caller's uninterrupted polling of the lease. After a refusal, the lease expires
+            only from that time, because the holder may have been unable to reach Redis before it.
     """
     if lease is not None and lease.instance == here.instance:
         return None
     if record.refused_at is not None:
-        return _judge_again(here, record, record.refused_at, lease, now, watched_since)
+        return _judge_after_refusal(here, record, record.refused_at, lease, now, watched_since)
     if lease is None:
         return None
     if continues(here, record) and record.stamp >= lease.stamp:  # a restart, or Redis reverted to an older lease
@@ -85,7 +85,7 @@ def judge(here: Database, record: LeaseRecord, lease: Lease | None, now: int, wa
     return None if now - lease.renewed >= EXPIRY_SECONDS * 1000 else Refusal("waiting", lease.name)
 
 
-def _judge_again(
+def _judge_after_refusal(
     here: Database, record: LeaseRecord, refused_at: int, lease: Lease | None, now: int, watched_since: int
 ) -> Refusal | None:
     if lease is None:

@@ -8,7 +8,7 @@
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `retention`: creating partitions and removing expired rows.
 * `events`, `status`: operator queries.
-* `server`: server properties, sessions and privileges.
+* `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.
 """
 
@@ -23,7 +23,7 @@ from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, 
 from outbox.store.groups import Group, GroupProgress, GroupQueries
 from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
-from outbox.store.pauses import Pause, PauseQueries
+from outbox.store.pauses import PauseQueries, StoredPause
 from outbox.store.retention import PartitionQueries, RetentionQueries
 from outbox.store.server import (
     DatabaseFacts,
@@ -55,12 +55,12 @@ __all__ = [
     "GroupProgress",
     "OpenTransaction",
     "OutboxRow",
-    "Pause",
     "Recorded",
     "Row",
     "SealedBatch",
     "SelectionSummary",
     "Store",
+    "StoredPause",
     "StreamHead",
     "StreamPart",
     "Window",

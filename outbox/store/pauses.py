@@ -12,7 +12,7 @@ from outbox.store.statements import Connection, Statements
 
 
 @dataclass(frozen=True, slots=True)
-class Pause:
+class StoredPause:
     """The reason (``memory`` or ``length``) and duration of a stream's pause."""
 
     reason: str
@@ -25,14 +25,14 @@ class PauseQueries:
     def __init__(self, statements: Statements) -> None:
         self._sql = statements
 
-    def all(self, connection: Connection) -> dict[str, Pause]:
+    def all(self, connection: Connection) -> dict[str, StoredPause]:
         """Return the stored pauses. Scans the whole table, which has one row per paused stream."""
         rows = connection.execute(
             self._sql(
                 "SELECT stream, reason, extract(epoch FROM clock_timestamp() - since)::float8 FROM {outbox_pause}"
             )
         )
-        return {stream: Pause(reason, seconds) for stream, reason, seconds in rows}
+        return {stream: StoredPause(reason, seconds) for stream, reason, seconds in rows}
 
     def save(self, connection: Connection, changes: Mapping[str, str | None]) -> None:
         """Store each stream's pause reason, or delete its pause if the reason is None.

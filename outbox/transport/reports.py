@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Literal
 
 from outbox.errors import StreamUnusable
-from outbox.transport.redis.servers import Servers, answer
+from outbox.transport.redis.servers import Servers, run_command
 
 #: The key, after the prefix. No topic starts with ``@``.
 REPORTS_KEY: Final = "{@consumers}"
@@ -122,7 +122,7 @@ class ConsumerReports:
                 "transactional": transactional,
             }
         )
-        answer(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
+        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
 
     def write_refusal(self, name: str, topics: Sequence[str]) -> None:
         """Report that one of a consumer's databases is refused as a copy."""
@@ -151,7 +151,7 @@ class ConsumerReports:
     def _read_all(self) -> tuple[int, dict[bytes, bytes]]:
         """Return the Redis time and the hash, which is empty if the ACL denies access."""
         try:
-            now, flat = answer(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+            now, flat = run_command(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
         except StreamUnusable:
             return 0, {}
         return int(now), dict(zip(flat[::2], flat[1::2], strict=True))
@@ -159,7 +159,7 @@ class ConsumerReports:
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
         try:
-            return bool(answer(self._servers, self._key, (b"HDEL", self._key, name, name + _REFUSED)))
+            return bool(run_command(self._servers, self._key, (b"HDEL", self._key, name, name + _REFUSED)))
         except StreamUnusable:
             return False
 

@@ -68,7 +68,7 @@ class Part:
         lanes: The topic's lane count, stored in the stream's metadata for consumers to check.
         keep_seconds: The outbox retention period, also stored in the metadata.
         append: The events belong to no batch. They are added if the marker matches, and the marker is unchanged.
-        outbox: The publishing outbox (`Store.identity`). It becomes the owner of an unowned or lost stream.
+        outbox: The publishing outbox (`EpochQueries.identity`). It becomes the owner of an unowned or lost stream.
     """
 
     stream: str

@@ -36,7 +36,7 @@ class Entry:
 
 
 class Backlog:
-    """Not thread-safe.
+    """Orders the waiting entries, so that only one per key is ready at a time. Not thread-safe.
 
     Attributes:
         transactional: A heap of the ready entries that need a database connection.
@@ -70,7 +70,7 @@ class Backlog:
         heapq.heappush(self.direct if entry.item.needs_direct_call else self.transactional, entry)
 
     def finish(self, entry: Entry) -> None:
-        """Forget a started entry, and make the next one of its key ready."""
+        """Make the next entry of a finished entry's key ready."""
         if entry.key is None:
             return
         if successors := self._successors[entry.key]:
@@ -79,7 +79,7 @@ class Backlog:
             del self._successors[entry.key]
 
     def remove_key(self, entry: Entry) -> list[Entry]:
-        """Forget a started entry that has a key, and remove and return the later entries of that key."""
+        """Remove and return the entries that wait behind a started entry, which must have a key."""
         return list(self._successors.pop(entry.key))
 
     def clear(self) -> list[Entry]:

@@ -67,7 +67,7 @@ class Dispatcher:
         self._settled_at = time.monotonic()
 
     def step(self) -> Counter[Outcome]:
-        """Fetch and start what there is room for, wait briefly, and acknowledge what has finished."""
+        """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
         self._progress.check_concurrent_handlers()
         counts = self._settle()
         if self._fetcher.limits.is_paused():

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from outbox.envelope import is_queue
 from outbox.transport.queue.codec import decode_text
-from outbox.transport.redis.servers import Servers, answer
+from outbox.transport.redis.servers import Servers, run_command
 
 #: Interval at which producers register a queue again.
 _REGISTER_SECONDS = 10.0
@@ -33,5 +33,5 @@ class QueueRegistry:
 
     def streams(self) -> list[str]:
         """Return the stream names of all registered queues, sorted."""
-        names = answer(self._servers, self._key, (b"SMEMBERS", self._key))
+        names = run_command(self._servers, self._key, (b"SMEMBERS", self._key))
         return sorted(filter(is_queue, map(decode_text, names)))  # other applications may use the same key

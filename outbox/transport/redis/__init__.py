@@ -1,1 +1,10 @@
-"""Redis connections, cluster routing and ACL rules, shared by streams and queues."""
+"""Redis code shared by streams and queues.
+
+* `connect`, `servers`, `cluster`: connections, error translation and cluster routing.
+* `reads`: blocking reads that span hash slots.
+* `relayed`: the base class of both transports. `pieces` splits oversized batches, and `durability` builds the waits.
+* `scripts`, `replies`: script loading and reply parsing.
+* `lease`: the publisher lease.
+* `checkpoints`, `backfill`: consumers' checkpoints and their requests for old events.
+* `acl`: least-privilege users.
+"""

@@ -18,7 +18,7 @@ import msgspec
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport.naming import CONSUMER_NAME, replay_stream, topic_of
-from outbox.transport.redis.servers import Servers, answer
+from outbox.transport.redis.servers import Servers, run_command
 
 T = TypeVar("T")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -131,7 +131,7 @@ class BackfillChannel:
         return f"{self._key_of(owner)}:backfill:{consumer}"
 
     def _run(self, command: bytes, key: str, *arguments: Any) -> Any:
-        return answer(self._servers, key, (command, key, *arguments))
+        return run_command(self._servers, key, (command, key, *arguments))
 
 
 def backfill_channel(transport: object) -> BackfillChannel | None:

@@ -5,7 +5,7 @@ small write succeeds, the request was too large.
 
 Invariants:
 
-* Only the last piece advances the marker. A relay that knows nothing of pieces republishes the whole batch.
+* Only the last piece advances the marker. A relay without support for pieces republishes the whole batch.
 * Each piece is a compare-and-set on the marker and on the progress, so pieces are added in order and without gaps.
 * The first piece of a restart sets the marker to batch 0. The previous marker would claim that nothing is missing.
 """

@@ -35,7 +35,7 @@ from outbox.transport.redis.lease import Leases
 from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
-from outbox.transport.redis.servers import Command, Server, answer
+from outbox.transport.redis.servers import Command, Server, run_command
 from outbox.transport.types import Marker, Part, StreamInfo, Wait
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
@@ -214,7 +214,7 @@ class RelayedTransport:
         shares, failures = [], []
         for server in self._servers.nodes().values():
             try:
-                info = parse_info(answer(server, "", (b"INFO", "memory")))
+                info = parse_info(run_command(server, "", (b"INFO", "memory")))
             except StreamUnusable:  # permission denied
                 continue
             except TransportUnavailable as error:
@@ -269,7 +269,7 @@ class RelayedTransport:
 
     def _command(self, stream: str, *command: Any) -> Any:
         """Run one command on the stream's server."""
-        return answer(self._servers, self._key(stream), command)
+        return run_command(self._servers, self._key(stream), command)
 
     def _pipeline(self, commands: Sequence[tuple[str, Command]], then: Sequence[Command] = ()) -> list[Any]:
         """Run commands in one round trip, returning errors as replies. See `Servers.run`."""

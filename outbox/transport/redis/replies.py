@@ -11,7 +11,7 @@ from outbox.errors import (
     StreamUnusable,
     TransportError,
 )
-from outbox.transport.redis.servers import Server, answer
+from outbox.transport.redis.servers import Server, run_command
 
 #: The codes NOPERM and ERR are also used for single keys and bad arguments, so only the text identifies a refusal.
 _REFUSAL = re.compile(
@@ -30,7 +30,7 @@ def is_too_old(version: str) -> bool:
 def query_optional(server: Server, *command: Any) -> Any:
     """Return the reply, or None if the command is unsupported or denied."""
     try:
-        return answer(server, "", command)
+        return run_command(server, "", command)
     except StreamUnusable:
         return None
 

@@ -96,11 +96,11 @@ class Server:
     ) -> list[Any]:
         if self._sharded_reads is None:
             try:
-                return [answer(self, "", command(keys))]
+                return [run_command(self, "", command(keys))]
             except StreamUnusable as error:
                 if error.code != "CROSSSLOT":
                     raise
-            self._sharded_reads = ParallelReads(partial(answer, self))
+            self._sharded_reads = ParallelReads(partial(run_command, self))
         return self._sharded_reads.read(reader, keys, command, block_seconds)
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
@@ -192,7 +192,7 @@ def _command_name(name: bytes | str) -> str:
     return "info" if text == "INFO" else text  # redis-py decodes the reply to "INFO" despite NEVER_DECODE
 
 
-def answer(server: Server | Servers, key: str, command: Command) -> Any:
+def run_command(server: Server | Servers, key: str, command: Command) -> Any:
     """Run one command and return its reply. An error reply raises `TransportError`."""
     (reply,) = server.run([(key, command)])
     if isinstance(reply, TransportError):

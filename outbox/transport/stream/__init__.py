@@ -1,6 +1,7 @@
 """Redis streams.
 
 * `transport`: inspection, reading, claiming and acknowledgement.
+* `claiming`: claims within a byte limit.
 * `lookup`: read-only searches for entries.
 * `diagnostics` and `probes`: server and permission checks.
 * `replies`: reply parsing.

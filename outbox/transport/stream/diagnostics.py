@@ -77,7 +77,7 @@ class StreamDiagnostics:
         probes = [*(CLUSTER_PROBES if isinstance(self._servers, Cluster) else ()), *probes_for(stream, side)]
         return [command_name(probe) for _, probe in self._denied([(stream, probe) for probe in probes])]
 
-    def closed(self, streams: Sequence[str], side: Side) -> list[str]:
+    def inaccessible(self, streams: Sequence[str], side: Side) -> list[str]:
         """Return the streams whose entries or markers the current user may not read or write, in one round trip."""
         probes = [
             (stream, probe)

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script, ScriptRunner
-from outbox.transport.redis.servers import Servers, answer
+from outbox.transport.redis.servers import Servers, run_command
 from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries
 from outbox.transport.types import DeliveryState, batch_number
 
@@ -28,7 +28,7 @@ def ids_after(servers: Servers, key: str, stream: str, batch: int, limit: int) -
     end = "+"
     while len(ids) < limit:
         count = min(_PAGE, limit - len(ids))
-        page = answer(servers, key, (b"XREVRANGE", key, end, "-", b"COUNT", count))
+        page = run_command(servers, key, (b"XREVRANGE", key, end, "-", b"COUNT", count))
         for entry in parse_deliveries(stream, page):
             number = batch_number(entry.fields.get(b"batch", b"").decode(errors="replace"))
             if number is not None and number <= batch:
@@ -61,7 +61,7 @@ def find_entry(
 
 def delivery_states(servers: Servers, key: str, receipt: str) -> list[DeliveryState]:
     """Return every group's delivery state for an entry."""
-    reply = answer(servers, key, (b"XINFO", b"GROUPS", key))
+    reply = run_command(servers, key, (b"XINFO", b"GROUPS", key))
     groups = [group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in reply]
     if not groups:
         return []

@@ -265,7 +265,7 @@ class StreamTransport(RelayedTransport):
 
     def closed(self, streams: Sequence[str], side: Side) -> list[str]:
         """Return the streams whose entries or markers the current user may not read or write."""
-        return self._diagnostics.closed(streams, side)
+        return self._diagnostics.inaccessible(streams, side)
 
     def scan_topics(self) -> set[str] | None:
         """Return the published topics and queues that a bounded key scan finds.

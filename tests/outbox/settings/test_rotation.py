@@ -21,7 +21,7 @@ from outbox.settings.credentials import CredentialSource
 from outbox.settings.redis_url import RedisAddress
 from outbox.text.redaction import redact
 from outbox.transport.redis.connect import connect
-from outbox.transport.redis.servers import answer
+from outbox.transport.redis.servers import run_command
 
 UNUSED_REDIS = "redis://127.0.0.1:1"
 UNUSED_DATABASE = "postgresql://127.0.0.1:1/d"
@@ -100,7 +100,7 @@ def test_failing_callback_is_an_outage(server: ValkeyServer, callback: object) -
     with closing(connect(settings.redis_url.get_secret_value(), timeout_seconds=30)) as client:
         for _ in range(2):  # the connection must not remain open without a login
             with pytest.raises(TransportUnavailable, match="REDIS_PASSWORD_CALLBACK"):
-                answer(client, "", (b"PING",))
+                run_command(client, "", (b"PING",))
 
 
 def test_malformed_callback_name_is_rejected() -> None:
@@ -127,9 +127,9 @@ def test_redis_reconnects_with_the_current_password(
             file.write_text(server.url.replace("//", f"//app:{current}@"))
             rotate(current)
             try:
-                user = answer(client, "", (b"ACL", b"WHOAMI"))
+                user = run_command(client, "", (b"ACL", b"WHOAMI"))
             except TransportUnavailable:  # the closed connection was not noticed before its use
-                user = answer(client, "", (b"ACL", b"WHOAMI"))
+                user = run_command(client, "", (b"ACL", b"WHOAMI"))
             assert (user, redact(current)) == (b"app", "***")
     assert redact(passwords[0]) == passwords[0], "expired tokens must not accumulate"
 
