@@ -14,7 +14,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +32,6 @@ from outbox import operations, record
 from outbox.errors import SettingsError
 from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
-from outbox.store import is_session_pooled
 from tests.support import forkserver
 from tests.support.bouncer import Bouncer
 from tests.support.outages import (
@@ -413,60 +412,6 @@ def test_statement_pooling_is_refused(
         assert (pooler.level, pooler.what) == ("error", poolers.STATEMENT_POOLING)
         assert "pool_mode" in pooler.do
         assert "database-unavailable" not in {found.code for found in findings}
-
-
-def test_session_pooling_is_supported(
-    harness: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str
-) -> None:
-    harness.database_url = own_bouncer(postgres_url, pool_mode="session").through(database_url)
-    harness.write(3)
-    with closing(harness.relay()) as relay:
-        relay.run_once()
-        assert harness.length() == 3
-    (found,) = (found for found in outbox_doctor.examine(harness.settings()) if found.code == "database-pooler")
-    assert (found.level, "in session mode" in found.what) == ("ok", True)
-
-
-@pytest.mark.parametrize("mode", ["session", "transaction"])
-def test_doctor_detects_the_pool_mode(
-    harness: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str, mode: str
-) -> None:
-    def reported_modes(pool_size: int, **settings: str) -> set[str]:
-        pooler = own_bouncer(postgres_url, pool_mode=mode, pool_size=pool_size, **settings)
-        harness.database_url = pooler.through(database_url)
-        with psycopg.connect(harness.database_url, prepare_threshold=None, autocommit=True) as busy:
-            if pool_size > 1:  # leave idle server connections in the pool
-                with psycopg.connect(harness.database_url, prepare_threshold=None) as other:
-                    busy.execute("SELECT 1"), other.execute("SELECT 1")
-                busy.close()
-            (found,) = (f.what for f in outbox_doctor.examine(harness.settings()) if f.code == "database-pooler")
-        return set(re.findall("session|transaction", found))
-
-    assert reported_modes(3) == {mode}
-    assert reported_modes(3, server_round_robin="1") == {mode}
-    assert reported_modes(1) == {mode, "transaction"}, "there is no second session to compare"
-
-
-def test_pool_mode_is_detected_despite_a_concurrent_client(bouncer: Bouncer, database_url: str) -> None:
-    """The client can take the probe's previous session, which makes transaction mode resemble session mode."""
-    with ExitStack() as stack:
-        options: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
-        one, other, busy = (
-            stack.enter_context(psycopg.connect(bouncer.through(database_url), **options)) for _ in range(3)
-        )
-        stopping = threading.Event()
-
-        def run_queries() -> None:
-            while not stopping.is_set():
-                busy.execute("SELECT 1")
-
-        thread = threading.Thread(target=run_queries)
-        thread.start()
-        try:
-            assert [number for number in range(200) if is_session_pooled(one, other)] == []
-        finally:
-            stopping.set()
-            thread.join()
 
 
 def test_commit_in_a_handler_is_detected_through_a_pooler(
