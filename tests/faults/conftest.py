@@ -10,8 +10,14 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from tests.support.consumer_harness import QueueHarness
+from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
 from tests.support.job_pipeline import JobPipeline
 from tests.support.relay_harness import RelayHarness
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
 
 
 @pytest.fixture

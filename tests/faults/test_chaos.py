@@ -19,18 +19,21 @@ from tests.support.waiting import eventually
 
 WRITERS = 16
 KEYS = 20
+#: Commits between two faults, at least and at most. The maximum keeps a slow machine from getting more work.
+MIN_COMMITS, MAX_COMMITS = 50, 80
 
 
 class Writers:
     """Threads whose transaction ID order differs from their commit order, and that roll back at random.
 
-    `committed` lists the IDs of committed events.
+    `committed` lists the IDs of committed events. The threads pause once it has `limit` items.
     """
 
     def __init__(self, harness: RelayHarness) -> None:
         self.harness = harness
         self._stopping = threading.Event()
         self.committed: list[str] = []
+        self.limit = 0
         self.failures: list[BaseException] = []
         harness.db.execute(
             "CREATE TABLE public.entities (key text PRIMARY KEY, version bigint NOT NULL);"
@@ -53,7 +56,8 @@ class Writers:
             rnd = random.Random(seed)
             with psycopg.connect(self.harness.database_url) as connection:
                 while not self._stopping.wait(rnd.random() * 0.1):
-                    self._write_event(connection, rnd)
+                    if len(self.committed) < self.limit:
+                        self._write_event(connection, rnd)
         except BaseException as error:
             self.failures.append(error)
 
@@ -109,7 +113,10 @@ def test_guarantees_hold_under_combined_faults(
 
         def wait_for_progress() -> None:
             committed, applied = len(writers.committed), len(harness.effects())
-            eventually(lambda: len(writers.committed) > committed + 50 and len(harness.effects()) > applied)
+            writers.limit = committed + MAX_COMMITS
+            eventually(lambda: len(writers.committed) > committed + MIN_COMMITS)
+            eventually(lambda: len(harness.effects()) > applied, poll_seconds=0.1)
+            writers.limit += MAX_COMMITS  # the next fault must happen under load
 
         writers.start()
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -22,6 +21,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, streams_of
 from tests.support.backfill import BackfillHarness, handlers
+from tests.support.probing import reserved_port
 from tests.support.relay_harness import TOPIC
 from tests.support.waiting import eventually
 
@@ -32,9 +32,8 @@ LANES = {TOPIC: 3}
 @pytest.fixture
 def sharded(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator[BackfillHarness]:
     """One cluster node with all slots, which enforces CROSSSLOT and blocks CLUSTER."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
-    server = own_valkey(settings={"cluster-enabled": "yes", "cluster-port": port})
+    with reserved_port() as port:
+        server = own_valkey(settings={"cluster-enabled": "yes", "cluster-port": str(port)})
     with redis.Redis.from_url(server.url) as admin:
         admin.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         eventually(lambda: admin.execute_command("CLUSTER INFO")["cluster_state"] == "ok")

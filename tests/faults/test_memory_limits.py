@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import pytest
 import redis
 
 from outbox import InvalidEvent, record
-from outbox.embedded import ValkeyServer, redis_servers
+from outbox.embedded import ValkeyServer
 from outbox.operations import status
 from tests.support.outages import (
     CONSUMER,
@@ -28,43 +27,38 @@ from tests.support.waiting import eventually, fault_seconds
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [RelayHarness, QueueBench], ids=["events", "jobs"])
+@pytest.mark.parametrize(
+    "server", ["valkey9", *(pytest.param(name, marks=pytest.mark.extended) for name in ("redis8", "redis7"))]
+)
 def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
-    new_database_url: Callable[[], str],
-    stack: ExitStack,
-    own_valkey: Callable[..., ValkeyServer],
-    kind: type[RelayHarness],
+    database_url: str, stack: ExitStack, own_valkey: Callable[..., ValkeyServer], kind: type[RelayHarness], server: str
 ) -> None:
     """maxmemory is lowered below current usage while messages are unread."""
+    harness = open_harness(stack, database_url, own_valkey(server).url, kind)
 
-    def survives(harness: RelayHarness) -> None:
-        processes = [harness.start(**SHORT_INTERVALS), harness.start(*harness.consumer, **SHORT_INTERVALS)]
-        wait_until_applied(harness, ids := harness.write(1))  # the group cannot be created once memory is full
-        processes[1].send_signal(signal.SIGSTOP)
-        ids += harness.write(round(fault_seconds(100, 500)))
-        eventually(lambda: set(harness.ids()) >= set(ids))
-        harness.redis.config_set("maxmemory", harness.redis.info("memory")["used_memory"] // 2)
-        with pytest.raises(redis.OutOfMemoryError):
-            harness.redis.set("x", "x")
-        paused = eventually(lambda: status(harness.settings()).streams[0].paused)
-        late = harness.write(20)
-        processes[1].send_signal(signal.SIGCONT)
-        wait_until_applied(harness, ids)
-        (stream,) = status(harness.settings()).streams
-        assert (paused, stream.unpublished + status(harness.settings()).unsealed.get(harness.topic, (0, 0))[0]) == (
-            "memory",
-            len(late),
-        )
-        assert set(late).isdisjoint(harness.ids())
-        harness.redis.config_set("maxmemory", 0)
-        wait_until_applied(harness, ids + late)
-        assert harness.dead() == 0
-        assert [process.poll() for process in processes] == [None, None]
+    def pause_and_backlog() -> tuple[str | None, int]:
+        report = status(harness.settings())
+        (stream,) = report.streams
+        return stream.paused, stream.unpublished + report.unsealed.get(harness.topic, (0, 0))[0]
 
-    harnesses = [
-        open_harness(stack, new_database_url(), own_valkey(name).url, kind) for name in sorted(redis_servers())
-    ]
-    with ThreadPoolExecutor(len(harnesses)) as pool:
-        list(pool.map(survives, harnesses))
+    processes = [harness.start(**SHORT_INTERVALS), harness.start(*harness.consumer, **SHORT_INTERVALS)]
+    wait_until_applied(harness, ids := harness.write(1))  # the group cannot be created once memory is full
+    processes[1].send_signal(signal.SIGSTOP)
+    ids += harness.write(round(fault_seconds(100, 500)))
+    eventually(lambda: set(harness.ids()) >= set(ids))
+    harness.redis.config_set("maxmemory", harness.redis.info("memory")["used_memory"] // 2)
+    with pytest.raises(redis.OutOfMemoryError):
+        harness.redis.set("x", "x")
+    eventually(lambda: pause_and_backlog() == ("memory", 0), poll_seconds=0.1)
+    late = harness.write(20)
+    processes[1].send_signal(signal.SIGCONT)
+    wait_until_applied(harness, ids)
+    eventually(lambda: pause_and_backlog() == ("memory", len(late)), poll_seconds=0.1)
+    assert set(late).isdisjoint(harness.ids())
+    harness.redis.config_set("maxmemory", 0)
+    wait_until_applied(harness, ids + late)
+    assert harness.dead() == 0
+    assert [process.poll() for process in processes] == [None, None]
 
 
 def test_o_54_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:

@@ -33,7 +33,12 @@ def test_session_pooling_is_supported(
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
 def test_doctor_detects_the_pool_mode(
-    harness: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str, database_url: str, mode: str
+    harness: RelayHarness,
+    own_bouncer: Callable[..., Bouncer],
+    postgres_url: str,
+    database_url: str,
+    mode: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def reported_modes(pool_size: int, **settings: str) -> set[str]:
         pooler = own_bouncer(postgres_url, pool_mode=mode, pool_size=pool_size, **settings)
@@ -48,6 +53,8 @@ def test_doctor_detects_the_pool_mode(
 
     assert reported_modes(3) == {mode}
     assert reported_modes(3, server_round_robin="1") == {mode}
+    if mode == "session":  # the second connection never gets a session
+        monkeypatch.setattr("outbox.doctor.examination._POOLER_SECONDS", 0.2)
     assert reported_modes(1) == {mode, "transaction"}, "there is no second session to compare"
 
 

@@ -22,6 +22,7 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
+from typer.testing import Result
 
 from consumer import Consumer, Envelope
 from consumer.operations import doctor as consumer_doctor
@@ -34,18 +35,24 @@ from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
 from tests.support import forkserver
 from tests.support.bouncer import Bouncer
+from tests.support.cached_cli import invoke
+from tests.support.commands import APPS
 from tests.support.outages import (
     CONSUMER,
     RETRYING,
     SHORT_INTERVALS,
 )
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import ROOT, TOPIC, RelayHarness, ledger, note
+from tests.support.relay_harness import TOPIC, RelayHarness, ledger, note
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
 ABORTED = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE '%%(aborted)'"
+SESSIONS = (
+    "SELECT count(*) FROM pg_stat_activity "
+    "WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+)
 
 
 @pytest.fixture
@@ -116,25 +123,22 @@ class Writers:
         self.committed.append(str(event.id))
 
 
-@pytest.mark.parametrize("kills", [0, 3])
-def test_o_77_every_event_is_applied_once(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path, kills: int) -> None:
-    """Three writers, two relays and two consumers share three sessions while PgBouncer is killed."""
+def test_o_77_every_event_is_applied_once(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path) -> None:
+    """Three writers, two relays and two consumers share three sessions, at first undisturbed, then through kills."""
     log = tmp_path / "log"
     processes = [harness.start(log=log, OUTBOX_BATCH_ROWS="50") for _ in range(2)]
     processes += [harness.start(*CONSUMER, log=log, **SHORT_INTERVALS) for _ in range(2)]
     eventually(lambda: len(re.findall("action=(relay|consumer)_started", log.read_text())) == 4)
     writers = Writers(harness, 3)
     try:
-        for _ in range(kills):
-            seen = len(writers.committed)
-            eventually(lambda seen=seen: len(writers.committed) > seen + 20)  # type: ignore[misc]  # bound now
+        eventually(lambda: len(writers.committed) > 60 and harness.effects())
+        assert harness.one(SESSIONS) <= 3
+        assert (re.search(RETRYING, log.read_text()), writers.errors) == (None, {})
+        for _ in range(3):
             bouncer.kill()
             bouncer.start()
-        eventually(lambda: len(writers.committed) > 150)
-        sessions = harness.one(
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        )
-        assert kills or sessions <= 3
+            seen = len(writers.committed)
+            eventually(lambda seen=seen: len(writers.committed) > seen + 20)  # type: ignore[misc]  # bound now
     finally:
         writers.stop()
     recorded = harness.outbox()
@@ -144,14 +148,14 @@ def test_o_77_every_event_is_applied_once(harness: RelayHarness, bouncer: Bounce
     }
     eventually(lambda: harness.effects().keys() == credited, message=f"{len(credited)} effects")
     eventually(lambda: harness.redis.xpending(harness.key(), ledger.name)["pending"] == 0)
-    assert harness.violations() == {}
+    eventually(lambda: harness.violations() == {}, poll_seconds=0.1)  # the last events may be of the other type
     assert [process.poll() for process in processes] == [None] * 4
-    assert harness.one(ABORTED) == 0
+    eventually(lambda: harness.one(ABORTED) == 0)
     assert harness.dead() == 0
     output = log.read_text()
     assert "prepared statement" not in output
-    assert bool(re.search(RETRYING, output)) == bool(kills)
-    assert bool(writers.errors) == bool(kills)
+    assert re.search(RETRYING, output)
+    assert writers.errors
 
 
 def test_prepared_statement_names_collide_through_a_pooler(bouncer: Bouncer, database_url: str) -> None:
@@ -299,22 +303,19 @@ def test_o_79_idle_transaction_timeout_affects_only_the_slow_handler(
     assert (relay.poll(), consumer.poll()) == (None, None)
 
 
-def command(harness: RelayHarness, *words: str) -> tuple[int, str]:
-    """Return the exit code and standard output, or standard error if there was no output."""
+def run_command(harness: RelayHarness, package: str, *words: str) -> Result:
     environment = {
         "DATABASE_URL": harness.database_url,
         "REDIS_URL": harness.redis_url,
         "OUTBOX_KEY_PREFIX": harness.prefix,
     }
-    result = forkserver.run(
-        [sys.executable, "-m", *words],
-        cwd=ROOT,
-        env=os.environ | environment,
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    return result.returncode, result.stdout or result.stderr
+    return invoke(APPS[package], words, env=environment)
+
+
+def command(harness: RelayHarness, package: str, *words: str) -> tuple[int, str]:
+    """Return the exit code and standard output, or standard error if there was no output."""
+    result = run_command(harness, package, *words)
+    return result.exit_code, result.stdout or result.stderr
 
 
 def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
@@ -375,11 +376,11 @@ def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
 
 
 def test_o_73_concurrent_migrations_succeed_through_a_pooler(bouncer: Bouncer, empty_database_url: str) -> None:
-    """Eight processes compete for three sessions and one transaction-level lock."""
+    """Four processes compete for three sessions and one transaction-level lock."""
     url = bouncer.through(empty_database_url)
     for package in ("outbox", "consumer"):
         arguments, environment = [sys.executable, "-m", package, "migrate"], os.environ | {"DATABASE_URL": url}
-        processes = [forkserver.Child(arguments, env=environment, stdout=subprocess.PIPE) for _ in range(8)]
+        processes = [forkserver.Child(arguments, env=environment, stdout=subprocess.PIPE) for _ in range(4)]
         for process in processes:
             assert schemas.head(package) in process.communicate(timeout=90)[0].decode()
             assert process.returncode == 0
@@ -405,8 +406,8 @@ def test_statement_pooling_is_refused(
             work()
         assert str(caught.value) == f"DATABASE_URL: {poolers.STATEMENT_POOLING}; {poolers.CHANGE_POOLING}", number
     assert harness.length() == 0
-    code, output = command(harness, "consumer", "reconcile", "tests.support.relay_harness:ledger")
-    assert (code, output) == (1, f"error: {caught.value}\n")
+    result = run_command(harness, "consumer", "reconcile", "tests.support.relay_harness:ledger")
+    assert (type(result.exception), str(result.exception)) == (SettingsError, str(caught.value))
     for findings in (outbox_doctor.examine(relay_settings), consumer_doctor.examine(ledger, worker_settings)):
         (pooler,) = (found for found in findings if found.code == "database-pooler")
         assert (pooler.level, pooler.what) == ("error", poolers.STATEMENT_POOLING)

@@ -23,7 +23,8 @@ from tests.support.outages import (
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually, fault_seconds
 
-_FROM_SESSIONS = "FROM pg_stat_activity WHERE application_name ~ '^(outbox|consumer) '"
+#: Excludes the sessions of the startup checks.
+_FROM_SESSIONS = "FROM pg_stat_activity WHERE application_name ~ '^(outbox relay|consumer ledger)'"
 
 
 @pytest.fixture
@@ -79,7 +80,7 @@ def test_status_and_doctor_time_out_when_postgresql_hangs(
     assert found == [("database-unavailable", "error")]
     postgres.resume()
     monkeypatch.undo()
-    assert operations.status(settings).relays == 0
+    assert operations.status(harness.settings()).relays == 0
 
 
 @pytest.mark.long
@@ -91,7 +92,7 @@ def test_o_46_delivery_survives_postgresql_restarts_and_terminated_backends(
     paths = [tmp_path / "relay", tmp_path / "consumer"]
     processes = [start_logged(harness, paths[0], "outbox", "relay"), start_logged(harness, paths[1], *CONSUMER)]
     ids: list[str] = []
-    eventually(lambda: _sessions(postgres.url) == {"outbox relay", "consumer ledger"})
+    eventually(lambda: _sessions(postgres.url) == {"outbox relay", "consumer ledger"}, poll_seconds=0.1)
     for number in (34, 33, 33):
         with psycopg.connect(postgres.url) as connection:
             for _ in range(number):
@@ -102,7 +103,10 @@ def test_o_46_delivery_survives_postgresql_restarts_and_terminated_backends(
         time.sleep(fault_seconds(0.3, 10))  # the length of the outage
         postgres.start()
         terminated: set[str] = set()
-        eventually(lambda: terminated.update(_terminate_sessions(postgres.url, terminated)) or len(terminated) == 2)  # noqa: B023
+        eventually(
+            lambda: terminated.update(_terminate_sessions(postgres.url, terminated)) or len(terminated) == 2,  # noqa: B023
+            poll_seconds=0.1,
+        )
         for path, lines in zip(paths, before, strict=True):
             assert len(path.read_text().splitlines()) - lines < 50
             assert "sqlalchemy.pool" not in path.read_text(), "pool tracebacks would flood the log"

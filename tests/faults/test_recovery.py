@@ -16,6 +16,7 @@ import redis
 
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.operations import status
+from pytest_outbox import missing
 from tests.support.outages import CONSUMER, RELAY, RETRYING, SHORT_TIMEOUTS, start_logged
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness
@@ -73,8 +74,8 @@ def memory_full(deployment: Deployment) -> Iterator[str]:
     info = deployment.harness.redis.info("memory")
     deployment.harness.redis.set("ballast", bytes(32 << 20))
     deployment.harness.redis.config_set("maxmemory", int(info["used_memory"]) + (33 << 20))
-    eventually(lambda: status(deployment.harness.settings()).streams[0].paused == "memory")
     eventually(lambda: "OUTBOX_MAX_MEMORY_SHARE" in deployment.logs[0].read_text())
+    eventually(lambda: status(deployment.harness.settings()).streams[0].paused == "memory", poll_seconds=0.1)
     yield ""
     deployment.harness.redis.delete("ballast")
     deployment.harness.redis.config_set("maxmemory", 0)
@@ -154,15 +155,18 @@ def failed_over(deployment: Deployment) -> Iterator[str]:
     deployment.proxy.redirect(port_of(replica.url))
 
 
-@pytest.fixture(scope="module")
-def deployments(
-    new_database_url: Callable[[], str], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[list[Deployment]]:
-    folder = tmp_path_factory.mktemp("logs")
+@pytest.fixture(
+    scope="module",
+    params=["valkey9", *(pytest.param(name, marks=pytest.mark.extended) for name in ("redis8", "redis7"))],
+)
+def deployment(
+    request: pytest.FixtureRequest, new_database_url: Callable[[], str], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Deployment]:
+    if request.param not in redis_servers():
+        missing(f"no {request.param}")
     with ExitStack() as stack:
-        started = [Deployment(name, new_database_url(), folder, stack) for name in sorted(redis_servers())]
-        for deployment in started:
-            deployment.wait_for_delivery()
+        started = Deployment(request.param, new_database_url(), tmp_path_factory.mktemp("logs"), stack)
+        started.wait_for_delivery()
         yield started
 
 
@@ -175,19 +179,13 @@ CI_OUTAGES = [killed, memory_full, read_only, failed_over]
 @pytest.mark.parametrize(
     "outage", [pytest.param(each, marks=() if each in CI_OUTAGES else pytest.mark.extended) for each in OUTAGES]
 )
-def test_delivery_resumes_after_outage(outage: Outage, deployments: list[Deployment]) -> None:
-    def interrupt(deployment: Deployment) -> None:
-        offsets = {log: len(log.read_text()) for log in deployment.logs}
-        with outage(deployment) as pattern:
-            deployment.write()
-            if pattern:
-                eventually(
-                    lambda: all(
-                        len(re.findall(pattern, log.read_text()[start:])) >= 2 for log, start in offsets.items()
-                    ),
-                    message=f"both processes on {deployment.name} log {pattern} repeatedly",
-                )
-        deployment.wait_for_delivery()
-
-    with ThreadPoolExecutor(len(deployments)) as pool:
-        list(pool.map(interrupt, deployments))
+def test_delivery_resumes_after_outage(outage: Outage, deployment: Deployment) -> None:
+    offsets = {log: len(log.read_text()) for log in deployment.logs}
+    with outage(deployment) as pattern:
+        deployment.write()
+        if pattern:
+            eventually(
+                lambda: all(len(re.findall(pattern, log.read_text()[start:])) >= 2 for log, start in offsets.items()),
+                message=f"both processes log {pattern} repeatedly",
+            )
+    deployment.wait_for_delivery()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
+import psycopg
 import pytest
 from psycopg import sql
 
@@ -44,18 +45,20 @@ class Tenant:
         self.relay = harness.start(**environment)
         self.consumer = harness.start("consumer", "run", "tests.support.relay_harness:ledger", **environment)
 
-    def suspend_idle_relay(self) -> bool:
-        """Suspend the relay unless it holds table locks, and return whether it is suspended."""
+    def suspend_relay_and_lock(self, blocker: psycopg.Connection[Any]) -> bool:
+        """Suspend the relay, and take the table and maintenance locks. Resume it and return False if it holds one."""
         self.relay.send_signal(signal.SIGSTOP)
-        locks = self._harness.one(
-            "SELECT count(*) FROM pg_locks l JOIN pg_class c ON c.oid = l.relation "
-            "JOIN pg_database d ON d.oid = l.database "
-            "WHERE d.datname = current_database() AND c.relnamespace = %s::regnamespace",
-            self.schema,
-        )
-        if locks:
+        tables = [sql.Identifier(self.schema, name) for name in ("outbox", "outbox_batch", "processed_messages")]
+        try:
+            blocker.execute("SET LOCAL lock_timeout = '200ms'")
+            blocker.execute(sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(sql.SQL(", ").join(tables)))
+            maintenance = f"partitions {self.schema} outbox"
+            blocker.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (maintenance,))
+        except psycopg.errors.LockNotAvailable:
+            blocker.rollback()
             self.relay.send_signal(signal.SIGCONT)
-        return not locks
+            return False
+        return True
 
     def settings(self) -> RelaySettings:
         return RelaySettings(**self._connection_options())
@@ -123,13 +126,12 @@ def test_o_92_faults_in_one_tenant_do_not_affect_another(
     assert one.consumer.wait(60) == 0
     late = one.write(5)
     eventually(lambda: harness.redis.xinfo_groups(one.key)[0]["lag"] == 5, message="published to the first tenant")
+    eventually(lambda: harness.redis.xlen(one.key) == 5, message="the first tenant's stream is trimmed")
     eventually(lambda: harness.redis.xlen(two.key) == 0, message="the second tenant's stream is trimmed")
     assert harness.redis.xlen(one.key) == 5, "the first tenant's unread entries are retained"
 
-    eventually(one.suspend_idle_relay)
     blocker = harness.connect()
-    blocker.execute("LOCK TABLE one.outbox, one.outbox_batch, one.processed_messages IN ACCESS EXCLUSIVE MODE")
-    blocker.execute("SELECT pg_advisory_xact_lock(hashtextextended('partitions one outbox', 0))")
+    eventually(lambda: one.suspend_relay_and_lock(blocker))
     more = two.write(5)
     eventually(lambda: effects() == Counter(first + second + more))
     eventually(lambda: harness.redis.xlen(two.key) == 0)

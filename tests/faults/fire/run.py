@@ -225,7 +225,8 @@ class KillRun:
             assert not left, f"failed jobs: {_summarize(left)}"
         self._check_keys()
         with self._violation():
-            self._check_leftover_keys()
+            # After a flush, a worker that is still starting has not registered its queue again.
+            eventually(self._has_expected_keys, self._stall_seconds, ignoring=(AssertionError,), poll_seconds=0.1)
         ((delayed, observed, redelivered),) = self._rows(
             "SELECT count(due), count(claimed), count(*) FILTER (WHERE delivery_count > 1) FROM effects"
         )
@@ -293,7 +294,8 @@ class KillRun:
             }.items():
                 self.tally[name] = max(self.tally[name], number)
 
-    def _check_leftover_keys(self) -> None:
+    def _has_expected_keys(self) -> bool:
+        """Return True, or raise an AssertionError that lists the differences."""
         base = f"{PREFIX}{{queue/{QUEUE}}}"
         kept = {
             job.id
@@ -314,6 +316,7 @@ class KillRun:
         assert actual == expected, (
             f"leftover keys: {_summarize(actual - expected)}; missing keys: {_summarize(expected - actual)}"
         )
+        return True
 
 
 def _summarize(items: Any) -> str:

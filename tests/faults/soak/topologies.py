@@ -188,7 +188,9 @@ class Clustered(Servers):
 
     def __init__(self, program: Path, rng: random.Random) -> None:
         super().__init__(rng)
-        self.cluster = self._stack.enter_context(Cluster(program=program, settings={"enable-protected-configs": "yes"}))
+        # Only `_lose_primary` allows automatic failover. A node that lost the CPU would cause one during other faults.
+        settings = {"enable-protected-configs": "yes", "cluster-replica-no-failover": "yes"}
+        self.cluster = self._stack.enter_context(Cluster(program=program, settings=settings))
         self.url = self.cluster.url
 
     def node(self, stream: str) -> ValkeyServer:
@@ -213,7 +215,10 @@ class Clustered(Servers):
 
     def _lose_primary(self, stop: Callable[[ValkeyServer], object], restart: Callable[[ValkeyServer], object]) -> None:
         with self._another_owner() as number:
+            replica = self.cluster.clients[self.cluster.replica_of(number)]
+            replica.config_set("cluster-replica-no-failover", "no")
             stop(self.cluster.nodes[number])
+        replica.config_set("cluster-replica-no-failover", "yes")
         restart(self.cluster.nodes[number])
         self._wait_until_healthy()
 
