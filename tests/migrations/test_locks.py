@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from sqlalchemy.pool import NullPool
 
 from outbox import Event, record
 from outbox.errors import SchemaError
+from outbox.migrate import migrate
 from outbox.postgres import connections, schema
 from outbox.store import Store
 from tests.support.migrations import insert
@@ -26,7 +26,7 @@ BRANCHES: list[schema.Branch] = ["outbox", "consumer"]
 
 
 class Producer(threading.Thread):
-    """Records one event per transaction and fails if a lock blocks it."""
+    """Records one event per transaction until `enough` is set."""
 
     def __init__(self, url: str) -> None:
         super().__init__(daemon=True)
@@ -35,13 +35,19 @@ class Producer(threading.Thread):
 
     def run(self) -> None:
         try:
-            with psycopg.connect(self.url, options="-c lock_timeout=1s") as connection:
-                while not self.enough.is_set():
+            with psycopg.connect(self.url) as connection:
+                while not self.enough.wait(0.01):
                     record(connection, Event(topic="a", type="b", payload=1))
                     connection.commit()
                     self.recorded += 1
         except Exception as error:
             self.error = error
+
+    def wait_for_commits(self) -> None:
+        """Wait until a transaction that begins after this call has committed."""
+        seen = self.recorded
+        eventually(lambda: self.recorded > seen + 1 or self.error)
+        assert self.error is None
 
 
 @contextmanager
@@ -49,63 +55,74 @@ def producing(url: str) -> Iterator[Producer]:
     producer = Producer(url)
     producer.start()
     try:
-        eventually(lambda: producer.recorded)
+        producer.wait_for_commits()
         yield producer
-        seen = producer.recorded
-        eventually(lambda: producer.recorded > seen or producer.error)
+        producer.wait_for_commits()
     finally:
         producer.enough.set()
         producer.join(60)
     assert producer.error is None
 
 
-def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database_url: str) -> None:
-    with psycopg.connect(database_url) as connection:
-        connection.execute(
-            "INSERT INTO outbox (event_id, topic, type, data) "
-            "SELECT gen_random_uuid(), 'a', 'b', '1' FROM generate_series(1, 20000)"
-        )
-    with producing(database_url) as producer, connections.connect(database_url, "test", autocommit=True) as connection:
-        for branch in BRANCHES:
-            schema.upgrade(database_url, branch)
-            schema.upgrade(database_url, branch, schema="another")
-        eventually(lambda: Store().partitions.create(connection, 100_000, 3) == 0)
-    assert producer.recorded > 10
-
-
-@pytest.mark.long
-def test_o_75_producers_are_not_blocked_by_the_upgrade_of_an_older_outbox(empty_database_url: str) -> None:
-    """Upgrade 200,000 rows (the case specifies a million) from the first revision while producers write."""
+def migrate_to_first_revision(url: str) -> None:
     config = schema._config("outbox", "public")
-    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+    with connections.engine(url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, "outbox_0001")
+
+
+def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database_url: str) -> None:
+    with psycopg.connect(database_url) as connection:
+        insert(connection, 20_000)
+    with producing(database_url), connections.connect(database_url, "test", autocommit=True) as connection:
+        with psycopg.connect(database_url) as uncommitted:  # any lock that blocks producers would wait for this one
+            record(uncommitted, Event(topic="a", type="b", payload=1))
+            for branch in BRANCHES:
+                schema.upgrade(database_url, branch, wait_seconds=0)
+                schema.upgrade(database_url, branch, schema="another", wait_seconds=0)
+        eventually(lambda: Store().partitions.create(connection, 100_000, 3))
+
+
+def test_o_75_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_url: str) -> None:
+    """Its locks therefore block producers only briefly, whatever the size of the outbox."""
+    migrate_to_first_revision(empty_database_url)
+    rows_read = (
+        "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables "
+        "WHERE relid IN (SELECT relid FROM pg_partition_tree('outbox'))"
+    )
     with psycopg.connect(empty_database_url) as connection:
-        insert(connection, 200_000)
-    with producing(empty_database_url) as producer:
-        assert schema.upgrade(empty_database_url, "outbox") == schema.head("outbox") != "outbox_0001"
-    with psycopg.connect(empty_database_url) as connection:
-        schema.check_revision(connection, "outbox", "public")
-        assert connection.execute("SELECT count(*) FROM outbox").fetchone() == (200_000 + producer.recorded,)
-        assert connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid").fetchone() == (0,)
+        insert(connection, 1000)
+        migrate(connection, "outbox")
+        assert connection.execute(rows_read).fetchone() == (0,)
+        connection.execute("CREATE INDEX ON outbox (source)")  # shows that a scan would be detected
+        assert connection.execute(rows_read).fetchone() == (1000,)
 
 
 @pytest.mark.long
 def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
-    config = schema._config("outbox", "public")
-    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
-        config.attributes["connection"] = opened
-        alembic.command.upgrade(config, "outbox_0001")
-    with psycopg.connect(empty_database_url) as long, ThreadPoolExecutor() as pool:
-        record(long, Event(topic="a", type="b", payload=1))
-        with producing(empty_database_url):
+    migrate_to_first_revision(empty_database_url)
+    blocked = (
+        "SELECT FROM pg_stat_activity "
+        "WHERE datname = current_database() AND application_name = 'outbox migrate' AND wait_event_type = 'Lock'"
+    )
+    with psycopg.connect(empty_database_url, autocommit=True) as watcher:
+        with (
+            producing(empty_database_url) as producer,
+            ThreadPoolExecutor() as pool,
+            psycopg.connect(empty_database_url) as long,
+        ):
+            record(long, Event(topic="a", type="b", payload=1))
             with pytest.raises(SchemaError, match=r"outbox migrate"):
-                schema.upgrade(empty_database_url, "outbox", wait_seconds=1.5)
-            migration = pool.submit(schema.upgrade, empty_database_url, "outbox")
-            time.sleep(1.5)
+                schema.upgrade(empty_database_url, "outbox", wait_seconds=0.1)
+            migration = pool.submit(schema.upgrade, empty_database_url, "outbox", wait_seconds=300)
+            eventually(lambda: watcher.execute(blocked).fetchall())
+            producer.wait_for_commits()
             assert not migration.done()
             long.commit()
             assert migration.result(60) == schema.head("outbox")
+        schema.check_revision(watcher, "outbox", "public")
+        assert watcher.execute("SELECT count(*) FROM outbox").fetchone() == (producer.recorded + 1,)
+        assert watcher.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid").fetchone() == (0,)
 
 
 @pytest.mark.long

@@ -266,11 +266,12 @@ def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empt
 
     with psycopg.connect(empty_database_url) as blocker, psycopg.connect(empty_database_url, autocommit=True) as watch:
         blocker.execute("CREATE TABLE outbox_stream (x int)")  # uncommitted, so a concurrent creator blocks
-        with migrators(1) as (process,):
-            send_request(process, empty_database_url, "outbox", "public")
-            eventually(lambda: migrating(watch) == [("Lock",)])
-            process.kill()
-            process.wait()
+        command, environment = [sys.executable, "-m", "outbox", "migrate"], {"DATABASE_URL": empty_database_url}
+        with Child(command, cwd=ROOT, env=os.environ | environment) as process:
+            try:
+                eventually(lambda: migrating(watch) == [("Lock",)])
+            finally:
+                process.kill()
         assert tables(empty_database_url) == {}
         blocker.rollback()
         eventually(lambda: migrating(watch) == [])
