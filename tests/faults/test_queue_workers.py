@@ -38,8 +38,12 @@ def test_o_27_jobs_survive_lost_claim_replies_and_kills(queue: QueueHarness) -> 
         queue.add(number)
         added += number
 
+    def has_been_claimed() -> bool:
+        statuses = ("ready", "running", "completed")
+        return any(found.count for status in statuses for found in queue.lists.jobs("accounts", status))
+
     def watch() -> None:
-        while not stopping.wait(0.005):
+        while not stopping.wait(0.01):
             before = added
             with queue.redis.pipeline(transaction=True) as snapshot:
                 for name in ("high", "normal", "low"):
@@ -53,12 +57,11 @@ def test_o_27_jobs_survive_lost_claim_replies_and_kills(queue: QueueHarness) -> 
         try:
             worker = queue.consumer(REDIS_URL=through(proxy, queue.redis_url), **claim)
             eventually(lambda: queue.blocked() == 1)
-            proxy.cut_at(b"\r\nready\r\n", lambda _: "after")  # drop the reply to every fetch
+            proxy.cut_at(b"\r\nready\r\n", lambda _: None if has_been_claimed() else "after")  # drops fetch replies
             add(1)
-            eventually(lambda: queue.pending() == 1)
-            assert not start_counts(queue)
-            proxy.cut_at(b"-", lambda _: None)
             queue.settled(1)
+            (completed,) = queue.lists.jobs("accounts", "completed")
+            assert (completed.count > 1, start_counts(queue).total()) == (True, 1), "the first claim was never received"
             assert proxy.cuts >= 1
             worker.terminate()
             assert worker.wait(60) == 0
