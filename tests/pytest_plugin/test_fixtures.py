@@ -64,7 +64,7 @@ def test_from_commit_to_effect(outbox_engine, outbox_run, outbox_key_prefix, n):
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    return partial(run_pytest, tmp_path)
+    return partial(run_pytest, tmp_path, forked=True)
 
 
 def databases(url: str) -> set[str]:
@@ -107,7 +107,7 @@ def test_fixtures_accept_a_cluster_and_a_libpq_string(run: Run, postgres_url: st
 
 @pytest.mark.long
 def test_servers_from_wheels_are_started_where_no_address_is_given(run: Run) -> None:
-    status, output = run("-k", "1 or 2", files={"conftest.py": _CONFTEST, "test_it.py": _TESTS})
+    status, output = run("-k", "1 or 2", files={"conftest.py": _CONFTEST, "test_it.py": _TESTS}, forked=False)
 
     assert (status, "2 passed" in output) == (0, True), output
     assert re.search(r"^servers: PostgreSQL 18\S* embedded, Valkey 9\S* embedded$", output, re.MULTILINE), output
@@ -176,7 +176,7 @@ def test_it(pytestconfig):
     assert pytestconfig.pluginmanager.get_plugin("pytest_outbox"), "the plugin is there"
     assert not {"outbox", "consumer", "sqlalchemy", "psycopg", "redis", "alembic"} & sys.modules.keys()
 """
-    status, output = run(files={"test_it.py": test})
+    status, output = run(files={"test_it.py": test}, forked=False)
     assert (status, "servers" in output) == (0, False), output
 
 

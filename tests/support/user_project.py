@@ -9,11 +9,17 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.support import forkserver
 from tests.support.paths import ROOT
 
 
 def run_pytest(
-    folder: Path, *options: str, files: Mapping[str, str], hidden: tuple[str, ...] = (), **env: str
+    folder: Path,
+    *options: str,
+    files: Mapping[str, str],
+    hidden: tuple[str, ...] = (),
+    forked: bool = False,
+    **env: str,
 ) -> tuple[int, str]:
     """Run pytest in `folder`/project with these files and return its exit code and output.
 
@@ -21,6 +27,7 @@ def run_pytest(
 
     Args:
         hidden: Packages whose import is blocked.
+        forked: Start with the library already imported, which is cheaper.
         env: Environment variables.
     """
     about = folder / "installed" / "outbox_consumer_here-0.dist-info"
@@ -43,7 +50,7 @@ def run_pytest(
         if name not in ("CI", "DATABASE_URL", "REDIS_URL") and not name.startswith(("PYTEST_", "OUTBOX_", "CONSUMER_"))
     }  # fmt: skip
     paths = [folder / "hidden", about.parent, ROOT]
-    done = subprocess.run(
+    done = (forkserver.run if forked else subprocess.run)(
         [sys.executable, "-m", "pytest", "-rsf", "--color=no", "-p", "no:cacheprovider", *options],
         cwd=project, env={**inherited, "PYTHONPATH": os.pathsep.join(map(str, paths)), **env},
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=110,
