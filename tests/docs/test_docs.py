@@ -108,6 +108,7 @@ def test_event_snippets_record_events(engine: Engine, database_url: str) -> None
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("dev")  # the command prefers fixed ports
 def test_outbox_dev_starts_healthy_servers_at_stable_urls() -> None:
     folder = Path(tempfile.mkdtemp(dir="/tmp"))
     folder.chmod(0o755)  # under root, PostgreSQL runs as another user

@@ -9,6 +9,7 @@ import pytest
 
 from consumer.worker import Worker
 from tests.support.dead_letter_commands import DeadLetterCommands
+from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
 from tests.support.job_commands import JobCommands, mailer
 
 

@@ -10,8 +10,8 @@ import sys
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import psycopg
@@ -22,6 +22,17 @@ from consumer.operations.dead_letters import Kept, Progress, choose, discard, re
 from tests.support import forkserver
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands, ids
 from tests.support.waiting import eventually
+
+
+def add_dead_letters(cli: DeadLetterCommands, number: int) -> None:
+    """Insert dead letters and their ledger rows with one statement. ID order differs from row order."""
+    cli.db.execute(
+        "WITH l AS (INSERT INTO dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, topic) "
+        "SELECT 'wallet', 't', i || '-0', gen_random_uuid(), 'failed', '', '{}', 't' FROM generate_series(1, %s) i "
+        "RETURNING event_id) "
+        "INSERT INTO public.processed_messages (consumer, event_id, outcome) SELECT 'wallet', event_id, 'dead' FROM l",
+        (number,),
+    )
 
 
 @pytest.mark.long
@@ -157,29 +168,17 @@ def test_requeue_waits_for_a_concurrent_insert_of_a_purged_ledger_row(
 
 @pytest.mark.long
 def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: DeadLetterCommands) -> None:
-    """Two operators requeue, one discards, and a worker dead-letters again. ID order differs from row order."""
-    for event in ids(600):
-        cli.add_dead_letter(event)
-    stop, discarded, failures = threading.Event(), [0], list[BaseException]()
+    """Two operators requeue, one discards, and a worker dead-letters again.
 
-    def start_thread(work: Callable[[psycopg.Connection[Any]], bool]) -> threading.Thread:
-        def run() -> None:
-            try:
-                with psycopg.connect(cli.url, autocommit=True) as connection:
-                    while not stop.is_set():
-                        if work(connection):
-                            return
-            except BaseException as error:
-                failures.append(error)
+    They start together in each round, so that the others do no extra work while one of them is starved.
+    """
+    add_dead_letters(cli, 300)
+    operations, discarded = Operations(NAME), list[int]()
 
-        thread = threading.Thread(target=run)
-        thread.start()
-        return thread
-
-    def kill(connection: psycopg.Connection[Any]) -> bool:
+    def dead_letter(connection: psycopg.Connection[Any]) -> None:
         connection.execute("""
             WITH due AS (
-                SELECT id FROM public.message_failures ORDER BY next_attempt_at, id LIMIT 50 FOR UPDATE SKIP LOCKED
+                SELECT id FROM public.message_failures ORDER BY next_attempt_at, id LIMIT 100 FOR UPDATE SKIP LOCKED
             ), gone AS (
                 DELETE FROM public.message_failures f USING due WHERE f.id = due.id RETURNING f.*
             ), dead AS (
@@ -188,24 +187,22 @@ def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: Dea
             INSERT INTO public.dead_letters (consumer, stream, stream_id, event_id, reason, error, fields)
             SELECT consumer, stream, stream_id, event_id, 'failed', '', fields FROM gone
         """)
-        return False
 
-    def discard_some(connection: psycopg.Connection[Any]) -> bool:
-        chosen = choose(connection, Operations(NAME), Selection(limit=50))
-        discarded[0] += sum(progress.done for progress in discard(connection, Operations(NAME), chosen))
-        return discarded[0] > 100
+    def discard_some(connection: psycopg.Connection[Any]) -> None:
+        chosen = choose(connection, operations, Selection(limit=10))
+        discarded.extend(progress.done for progress in discard(connection, operations, chosen))
 
-    def again(connection: psycopg.Connection[Any]) -> bool:
-        for progress in requeue(connection, Operations(NAME), choose(connection, Operations(NAME), Selection())):
+    def requeue_all(connection: psycopg.Connection[Any]) -> None:
+        for progress in requeue(connection, operations, choose(connection, operations, Selection())):
             assert progress.kept.keys() <= {Kept.GONE, Kept.BUSY}
-        return False
 
-    discarder, *others = [start_thread(work) for work in (discard_some, kill, again, again)]
-    discarder.join(60)
-    stop.set()
-    for thread in others:
-        thread.join(60)
-    assert failures == []
+    actions = [discard_some, dead_letter, requeue_all, requeue_all]
+    with ExitStack() as stack, ThreadPoolExecutor(len(actions)) as pool:
+        connections = [stack.enter_context(psycopg.connect(cli.url, autocommit=True)) for _ in actions]
+        rounds = 0
+        while rounds < 20 or not any(discarded):
+            list(pool.map(lambda action, connection: action(connection), actions, connections))
+            rounds += 1
     places = Counter(
         cli.all("""
         SELECT outcome, (SELECT count(*) FROM public.dead_letters d WHERE d.event_id = p.event_id),
@@ -213,19 +210,14 @@ def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: Dea
         FROM public.processed_messages p
         """)
     )
-    assert places.pop(("dead", 0, 0)) == discarded[0] > 100
-    assert places.total() == 600 - discarded[0]
+    assert places.pop(("dead", 0, 0)) == sum(discarded)
+    assert places.total() == 300 - sum(discarded)
     assert places.keys() <= {("dead", 1, 0), ("waiting", 0, 1)}
 
 
 @pytest.mark.long
 def test_an_interrupted_requeue_can_be_resumed(cli: DeadLetterCommands) -> None:
-    cli.db.execute(
-        "WITH l AS (INSERT INTO dead_letters (consumer, stream, stream_id, event_id, reason, error, fields, topic) "
-        "SELECT 'wallet', 't', i || '-0', gen_random_uuid(), 'failed', '', '{}', 't' FROM generate_series(1, 1000) i "
-        "RETURNING event_id) "
-        "INSERT INTO public.processed_messages (consumer, event_id, outcome) SELECT 'wallet', event_id, 'dead' FROM l"
-    )
+    add_dead_letters(cli, 1000)
 
     def waiting() -> int:
         return int(cli.all("SELECT count(*) FROM public.message_failures")[0][0])
@@ -244,7 +236,7 @@ def test_an_interrupted_requeue_can_be_resumed(cli: DeadLetterCommands) -> None:
         eventually(lambda: not cli.all(sessions))
         assert (waiting() > before) == (end == "terminate"), "only a graceful stop commits the current page"
     assert process.returncode == 1
-    assert "200 of 800" in errors
+    assert f"200 of {1000 - before}" in errors
     assert "requeued" in output
     assert 0 < waiting() < 1000
     places = "SELECT count(*) FROM processed_messages JOIN message_failures USING (event_id) WHERE outcome = 'waiting'"

@@ -62,8 +62,7 @@ def test_reload_survives_a_syntax_error_and_does_not_count_a_crash(tag: dict[str
     process = site.run("consumer", "run", "shop:wallet", "--reload", "--log-format", "json", **limits, **tag)
     eventually(site.starts.read_text)
     site.hand_out(HANDLERS + "def broken(:\n")
-    eventually(lambda: '"reload_waits"' in site.output())
-    assert "SyntaxError" in site.output()
+    eventually(lambda: '"reload_waits"' in site.output().partition("SyntaxError")[2])
     (site.folder / "go").touch()
     site.hand_out(HANDLERS)
     eventually(lambda: effects(site) == {event: 1})
@@ -73,6 +72,7 @@ def test_reload_survives_a_syntax_error_and_does_not_count_a_crash(tag: dict[str
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("dev")  # the command prefers fixed ports
 def test_dev_runs_servers_relay_and_consumer_until_ctrl_c(tag: dict[str, str], site: ConsumerHarness) -> None:
     site.hand_out(PRINTING)
     process = site.run("outbox", "dev", "shop:wallet", "--embedded", **tag)

@@ -9,8 +9,21 @@ import psycopg
 import pytest
 
 from consumer import Consumer, Reject
+from consumer.dashboard.cache import CachedQuery
 from outbox import Event, record
 from tests.support.dashboard import UNSAFE_TEXT
+from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
+
+
+@pytest.fixture(autouse=True)
+def wait_for_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pages wait for their background queries, which a busy machine can delay beyond the default limit."""
+    monkeypatch.setattr(CachedQuery.get, "__defaults__", (60,))
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from tests.support import dashboard_example as example
 from tests.support.dashboard import TOKEN, failure_counts
 from tests.support.probing import refusing_port
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]  # one browser for all tests
 
 PAGES = (
     "/",
@@ -80,6 +80,7 @@ def example_url(new_database_url: Callable[[], str]) -> Iterator[str]:
 def open_page(browser: Browser, base_url: str, log_in: bool = True, **options: Any) -> Iterator[Page]:
     """Open a page. On exit, assert that there was no console output and no request to another origin."""
     context = browser.new_context(**({"viewport": DESKTOP} | options))
+    context.set_default_timeout(120_000)  # milliseconds
     page = context.new_page()
     problems: list[str] = []
     page.on("console", lambda message: problems.append(message.text))

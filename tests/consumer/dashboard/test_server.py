@@ -7,18 +7,26 @@ import re
 import subprocess
 import sys
 import urllib.request
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
-from tests.support.probing import free_port
+from tests.support.probing import reserved_port
 from tests.support.waiting import eventually
 
 
+@pytest.fixture
+def port() -> Iterator[int]:
+    with reserved_port() as number:
+        yield number
+
+
 @pytest.mark.long
-def test_command_prints_a_login_url_and_exits_on_sigterm(database_url: str, redis_url: str, prefix: str) -> None:
-    port = free_port()
+def test_command_prints_a_login_url_and_exits_on_sigterm(
+    database_url: str, redis_url: str, prefix: str, port: int
+) -> None:
     environment = {
         "DATABASE_URL": database_url,
         "REDIS_URL": redis_url,
@@ -41,8 +49,8 @@ def test_command_prints_a_login_url_and_exits_on_sigterm(database_url: str, redi
             page = response.read().decode()
             assert response.url == f"http://localhost:{port}/below/"
         eventually(lambda: b"0 relays" in opener.open(response.url).read())
-        assert re.search(r"<h2>[^<]*relay", opener.open(response.url).read().decode())
+        eventually(lambda: re.search(r"<h2>[^<]*relay", opener.open(response.url).read().decode()))
         assert set(re.findall(r'href="/(\w+)', page)) == {"below"}
     finally:
         process.terminate()
-    assert process.wait(30) == 0
+    assert process.wait(60) == 0

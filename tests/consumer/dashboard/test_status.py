@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from consumer.dashboard.cache import WAIT_SECONDS, CachedQuery
 from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
@@ -21,6 +22,7 @@ from tests.support.dashboard import (
     log_in,
     snapshot,
 )
+from tests.support.waiting import eventually
 
 
 def test_untrusted_text_is_escaped() -> None:
@@ -39,7 +41,8 @@ def test_commands_in_remedies_are_marked_up_and_escaped() -> None:
 
 
 @pytest.mark.long
-def test_pages_report_unavailable_servers_without_blocking() -> None:
+def test_pages_report_unavailable_servers_without_blocking(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CachedQuery.get, "__defaults__", (WAIT_SECONDS,))
     release = threading.Event()
 
     def hangs(*_: object) -> Any:
@@ -53,7 +56,7 @@ def test_pages_report_unavailable_servers_without_blocking() -> None:
     pages = {path: browser.get(path) for path in ("/", "/", "/topics", "/jobs/")}
     assert {page.status_code for page in pages.values()} == {200}
     assert "no response" in pages["/topics"].text
-    assert "connection refused" in pages["/jobs/"].text
+    eventually(lambda: "connection refused" in browser.get("/jobs/").text)
     response = browser.get("/dead/")
     assert (response.status_code, "PostgreSQL" in response.text) == (503, True)
     release.set()

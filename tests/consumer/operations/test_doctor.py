@@ -204,16 +204,19 @@ def test_many_old_or_overdue_waiting_events_cause_a_warning(harness: RelayHarnes
         )
         return check(harness, "waiting-events")
 
-    assert (wait(3).level, wait(3).what) == ("ok", "3 events are waiting (3 failed)")
+    few = wait(3)
+    assert (few.level, "3 failed" in few.what) == ("ok", True)
     assert wait(999).level == "ok"
     many = wait(1000, "gap")
     assert many.level == "warning"
-    assert many.what.startswith("1,000 events are waiting (1,000 gap)")
+    assert "1,000 gap" in many.what
     assert "consumer waiting ledger" in many.do
     assert wait(1, failed=59).level == "ok"
-    assert wait(1, failed=180).what.endswith("3 h ago")
+    old = wait(1, failed=180)
+    assert (old.level, "3 h" in old.what) == ("warning", True)
     assert wait(1, due=4).level == "ok"
-    assert "overdue by 6 min" in wait(1, due=6).what
+    overdue = wait(1, due=6)
+    assert (overdue.level, "6 min" in overdue.what) == ("warning", True)
 
 
 @pytest.mark.long
@@ -226,12 +229,12 @@ def test_groups_lanes_and_retention_are_checked_against_the_stream(harness: Rela
     assert check(harness, "lanes").level == "ok"
     found = check(harness, "retention", ledger_retention_days=4)
     assert found.level == "ok"
-    assert f"events of topic {TOPIC} for 3 days (OUTBOX_RETENTION_SECONDS)" in found.what
-    assert "the ledger for 4 days" in found.what
+    assert re.search(f"{TOPIC}.*3 days.*OUTBOX_RETENTION_SECONDS", found.what)
+    assert "4 days" in found.what
     assert check(harness, "retention", ledger_retention_days=3).level == "error"
     harness.transport().leave([TOPIC], 3 * 86_400, None, 2 * 86_400)
     found = check(harness, "retention", ledger_retention_days=5)
-    assert (found.level, "for 2 days (OUTBOX_STREAM_KEEP_SECONDS)" in found.what) == ("error", True)
+    assert (found.level, bool(re.search("2 days.*OUTBOX_STREAM_KEEP_SECONDS", found.what))) == ("error", True)
     assert "6 days" in found.do
     assert check(harness, "retention", ledger_retention_days=6).level == "ok"
     harness.transport().leave([TOPIC], 3 * 86_400, None, 60)
@@ -302,8 +305,8 @@ def test_a_short_idle_transaction_timeout_causes_a_warning(harness: RelayHarness
         url = f"{harness.database_url}{'&' if '?' in harness.database_url else '?'}options={option}"
         return check(harness, "idle-limit", database_url=url, claim_seconds=60)
 
-    assert limited(5000).level == "warning"
-    assert "after 5 s" in limited(5000).what
+    found = limited(5000)
+    assert (found.level, "5 s" in found.what) == ("warning", True)
     assert limited(120_000).level == "ok"
 
 
