@@ -32,11 +32,12 @@ TABLES = """
     INSERT INTO public.accounts VALUES ('A', 0)
 """
 HANDLERS = """
-import os, signal, time
+import itertools, os, signal, time
 from pathlib import Path
 from consumer import Consumer
 
 wallet = Consumer("ledger", topics=["accounts"])
+calls = itertools.count()
 if barrier := os.environ.get("BARRIER"):
     Path(barrier, str(os.getpid())).touch()
     while len(os.listdir(barrier)) < 8:
@@ -53,7 +54,7 @@ def credit(event, connection):
         pass
     if str(event.id) == os.environ.get("DEADLY"):
         os.kill(os.getpid(), signal.SIGKILL)
-    gate = os.environ.get("GATE")
+    gate = next(calls) >= int(os.environ.get("UNGATED_CALLS", "0")) and os.environ.get("GATE")
     while gate and not Path(gate).exists():
         time.sleep(0.01)
     connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
@@ -193,6 +194,11 @@ class ConsumerHarness:
         self.redis.xreadgroup("ledger", "dead", {KEY: ">"}, count=number)
         self.redis.xclaim(KEY, "ledger", "dead", 0, [i for i, _ in self.redis.xrange(KEY)], idle=60_000, justid=True)
 
+    def expire_claims(self) -> None:
+        """Make every claim a day old."""
+        for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000):
+            self.redis.xclaim(KEY, "ledger", entry["consumer"], 0, [entry["message_id"]], idle=86_400_000, justid=True)
+
     def delivered(self) -> list[int]:
         """Return the delivery count of each pending delivery."""
         return [entry["times_delivered"] for entry in self.redis.xpending_range(KEY, "ledger", "-", "+", 1000)]
@@ -274,6 +280,11 @@ class QueueHarness(ConsumerHarness):
         taken = self.lists.read("ledger", "dead", ["queue/accounts"], number, 0)
         for delivery in taken:  # expire the one-minute claims
             self.redis.zincrby(f"{self.base}:claims", -60_000, delivery.receipt.partition(":")[0])
+
+    def expire_claims(self) -> None:
+        claims = f"{self.base}:claims"
+        for job_id in self.redis.zrange(claims, 0, -1):
+            self.redis.zadd(claims, {job_id: -86_400_000}, xx=True, incr=True)
 
     def delivered(self) -> list[int]:
         found = [*self.lists.jobs("accounts", "running", 1000), *self.lists.jobs("accounts", "ready", 1000)]

@@ -106,6 +106,11 @@ def children(parent: subprocess.Popen[bytes]) -> list[int]:
     return [int(pid) for pid in Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text().split()]
 
 
+def is_stopped(pid: int) -> bool:
+    """Return whether the process is suspended."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+
+
 def effects(site: ConsumerHarness) -> Counter[str]:
     with site.connect() as connection:
         return Counter(str(event_id) for (event_id,) in connection.execute("SELECT event_id FROM public.effects"))

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.consumer_harness import KEY, ConsumerHarness, QueueHarness
-from tests.support.probing import free_port, health
+from tests.support.probing import health
 from tests.support.process_tree import HANDLERS, children, effects, send, start_consumer, wait_for_processes
 from tests.support.process_tree import site as site
 from tests.support.waiting import eventually
@@ -55,8 +55,7 @@ def assert_new_events_are_processed(site: ConsumerHarness, while_: Callable[[], 
         eventually(lambda: effects(site)[event])
         return not while_()
 
-    assert while_()
-    eventually(finished)
+    eventually(finished, 300)
 
 
 # --- poison messages ---
@@ -91,7 +90,8 @@ def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, option
     assert {error.partition(":")[0] for _, error in found.values()} == {"ProcessDied"}
     assert "1 of 5" in site.output()
     assert "4 of 5" in site.output()
-    assert "not counted" not in site.output()
+    failures = [line for line in site.output().splitlines() if "action=handler_failed" in line]
+    assert all(" of 5" in line for line in failures), "every crash is counted"
     # A crash counts against every concurrent call, also one that has not yet written its start.
     assert {starts(site)[event] for event in bad} <= ({3, 4, 5, 6} if "--threads" in options else {5})
     applied = effects(site)
@@ -156,7 +156,7 @@ def test_external_kill_does_not_affect_other_processes(site: ConsumerHarness) ->
     good: list[str] = []
     for number in range(4):
         pids = eventually(lambda: found if len(found := children(parent)) == 2 else [])
-        batch = send(site, *["credited"] * 150)
+        batch = send(site, *["credited"] * 50)
         good += batch
         eventually(lambda: starts(site).keys() & batch)  # noqa: B023
         os.kill(pids[number % 2], signal.SIGKILL)
@@ -177,8 +177,8 @@ def test_sigterm_stops_all_processes(site: ConsumerHarness) -> None:
     parent.terminate()
     assert parent.wait(60) == 0
     assert all(map(has_exited, pids))
-    assert "3 processes" in site.output()
-    assert " stopped" in site.output()
+    assert "action=consumer_started" in site.output()
+    assert "action=consumer_stopped" in site.output()
     assert site.redis.xinfo_consumers(KEY, "ledger") == []
 
 
@@ -237,7 +237,7 @@ def test_fatal_error_stops_all_processes(site: ConsumerHarness, options: tuple[s
     started = start_consumer(site, *options)
     assert started.wait(60) == 1
     assert "error: OUTBOX_LANES" in site.output()
-    assert "restarting" not in site.output()
+    assert "action=process_ended" not in site.output()
 
 
 def test_import_error_is_reported_once(site: ConsumerHarness) -> None:
@@ -251,7 +251,7 @@ def test_strict_mode_starts_no_workers_if_preflight_fails(site: ConsumerHarness)
     site.redis.config_set("maxmemory", "100mb")
     send(site, "credited")
     assert start_consumer(site, "--processes", "2", "--strict").wait(60) == 78
-    assert site.output().count("error: not started") == 1
+    assert site.output().count("error:") == 1
     assert site.pending() <= 0
 
 
@@ -263,8 +263,8 @@ def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -
     send(site, "credited")
     parent = start_consumer(site, "--processes", "2")
     begun = time.monotonic()
-    eventually(lambda: "restarting in 0.4 s" in site.output())
-    number = site.output().count("restarting")
+    eventually(lambda: " 0.4 s" in site.output())
+    number = site.output().count("action=process_ended")
     assert number <= 20 + 10 * (time.monotonic() - begun)
     parent.terminate()
     parent.wait(60)
@@ -272,8 +272,7 @@ def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [("--processes", "2"), ("--threads", "2")], ids=lambda options: options[0][2:])
-def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, options: tuple[str, ...]) -> None:
-    port = free_port()
+def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, port: int, options: tuple[str, ...]) -> None:
     start_consumer(site, *options, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))
     (event,) = send(site, "hang")

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ import pytest
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
+from outbox.embedded import PostgresServer, postgres_servers
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
@@ -126,7 +126,7 @@ def script(database_url: str, redis_url: str) -> list[Any]:
     return [json.loads(line) for line in ran.stdout.splitlines()]
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_o_82_recorded_and_consumed_before_and_after_forks(database_url: str, own_valkey: Any) -> None:
     reported = script(database_url, own_valkey().url)
     assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
@@ -157,17 +157,12 @@ def tls_postgres(own_postgres: Callable[..., PostgresServer], certificates: Path
 
 
 @pytest.mark.long
-def test_o_82_with_tls(database_url: str, tls_server: Callable[[], str], certificates: Path) -> None:
+def test_o_82_with_tls(tls_postgres: str, tls_server: Callable[[], str], certificates: Path) -> None:
     at = f"{certificates}/"
     keys = f"ssl_ca_certs={at}ca.crt&ssl_certfile={at}client.crt&ssl_keyfile={at}client.key"
-    reported = script(database_url, f"{tls_server()}?{keys}")
-    assert len({client for _, _, (client,) in reported}) == 4
-
-
-@pytest.mark.long
-def test_o_82_with_tls_to_postgresql(tls_postgres: str, own_valkey: Callable[..., ValkeyServer]) -> None:
-    reported = script(tls_postgres, own_valkey().url)
+    reported = script(tls_postgres, f"{tls_server()}?{keys}")
     assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
+    assert len({client for _, _, (client,) in reported}) == 4
 
 
 @pytest.mark.long
@@ -231,6 +226,14 @@ def test_o_82_inherited_relay_is_refused_and_the_parent_continues(
     fresh.close()
 
 
+def sockets_of(pid: int) -> set[str]:
+    targets = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed since the listing
+            targets.add(os.readlink(descriptor))
+    return {target for target in targets if target.startswith("socket:")}
+
+
 @pytest.mark.long
 def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
@@ -242,12 +245,9 @@ def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
         """
         eventually(lambda: len(connection.execute(query).fetchall()) >= 3)
     eventually(lambda: sum(client["cmd"].startswith("xreadgroup") for client in site.redis.client_list()) >= 3)
-    assert not any(os.readlink(found).startswith("socket:") for found in Path(f"/proc/{parent.pid}/fd").iterdir())
+    assert not sockets_of(parent.pid)
     assert len(list(Path(f"/proc/{parent.pid}/task").iterdir())) == 1, "the parent has no thread"
     eventually(lambda: len(children(parent)) == 3)  # the preflight process has exited
-    sockets = [
-        {os.readlink(found) for found in Path(f"/proc/{pid}/fd").iterdir() if os.readlink(found).startswith("socket:")}
-        for pid in children(parent)
-    ]
+    sockets = [sockets_of(pid) for pid in children(parent)]
     assert all(sockets)
     assert sum(map(len, sockets)) == len(set.union(*sockets))

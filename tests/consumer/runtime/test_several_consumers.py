@@ -16,7 +16,7 @@ from outbox.doctor import error
 from outbox.errors import SettingsError
 from outbox.transport import Delivery
 from tests.support.consumer_harness import ConsumerHarness
-from tests.support.probing import free_port, health, http_request
+from tests.support.probing import health, http_request
 from tests.support.process_tree import send
 from tests.support.process_tree import site as site
 from tests.support.waiting import eventually
@@ -105,8 +105,7 @@ def test_startup_findings_name_their_consumer_unless_shared(monkeypatch: pytest.
 
 
 @pytest.mark.long
-def test_each_consumer_has_its_own_events_health_and_metrics(site: ConsumerHarness) -> None:
-    port = free_port()
+def test_each_consumer_has_its_own_events_health_and_metrics(site: ConsumerHarness, port: int) -> None:
     send(site, *["credited"] * 5)
     site.hand_out(HANDLERS)
     process = site.run("consumer", "run", "shop:wallet", "shop:audit", CONSUMER_HTTP_PORT=str(port))

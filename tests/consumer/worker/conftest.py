@@ -1,7 +1,8 @@
-"""Fixtures for tests that run consumer processes."""
+"""Fixtures for tests that run workers and consumer processes."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,7 +11,15 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from tests.support.consumer_harness import KEY, SITES, ConsumerHarness
+from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
 from tests.support.restores import Scene
+
+
+@pytest.fixture(autouse=True)
+def _no_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the read and group sizes of workers in the test process independent of the machine's speed."""
+    monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 3600)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", math.inf)
 
 
 @pytest.fixture

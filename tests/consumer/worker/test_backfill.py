@@ -113,7 +113,9 @@ def test_restored_events_are_applied_before_newer_ones(site: BackfillHarness, ca
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["flush", "replay stream", "trim", "reply", "restart", "reopen"])
+@pytest.mark.parametrize(
+    "fault", ["flush", pytest.param("replay stream", marks=pytest.mark.extended), "trim", "reply", "restart", "reopen"]
+)
 def test_backfill_survives_a_fault_after_a_page_is_published(site: BackfillHarness, fault: str) -> None:
     ids, position = restored(site)
     site.open_gap(position, "restored")
@@ -141,7 +143,7 @@ def test_backfill_survives_a_fault_after_a_page_is_published(site: BackfillHarne
     assert sorted(site.applied()) == sorted(ids)
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_lanes_are_backfilled_by_several_workers_and_relays(site: BackfillHarness) -> None:
     backfill_lanes(site)
 

@@ -26,6 +26,7 @@ def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
         raise psycopg.OperationalError("the connection is lost")
 
     scene.publish(1)
+    worker._checkpointer.timer.reset(600)  # otherwise the periodic check could lose its reply before the event is read
     with monkeypatch.context() as patch:
         patch.setattr(Checkpoints, "advance", lose_reply)
         with pytest.raises(DatabaseUnavailable):

@@ -78,6 +78,10 @@ def test_renewal_thread_runs_only_while_deliveries_are_held(holder: ClaimHolder)
     eventually(lambda: set(threads()) <= others)
 
 
+def test_claim_outlasts_one_missed_renewal() -> None:
+    assert 2 * Claims(MemoryTransport(), GROUP, NAME, 60, list)._interval_seconds < 60
+
+
 def test_renewal_resumes_after_an_outage(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
     holder.claims.keep()
     holder.transport.failure = TransportUnavailable("unavailable", "ConnectionError")

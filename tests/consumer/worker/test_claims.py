@@ -6,10 +6,10 @@ import json
 import random
 import re
 import shutil
-import signal
 import subprocess
 import time
 from collections import Counter
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -23,17 +23,16 @@ from pytest_outbox import missing
 from tests.support.consumer_harness import (
     KEY,
     ConsumerHarness,
+    Process,
     QueueHarness,
     both,
     hold_several_jobs,
     job,
     start_counts,
 )
-from tests.support.probing import free_port, health
+from tests.support.probing import health, reserved_port
+from tests.support.process_tree import send
 from tests.support.waiting import eventually, fault_seconds
-
-#: Claims are renewed three times per period, which leaves a margin on a busy machine.
-CLAIM_SECONDS = 1.0
 
 
 def redis_time(site: ConsumerHarness) -> float:
@@ -42,44 +41,58 @@ def redis_time(site: ConsumerHarness) -> float:
     return float(seconds + micros / 1e6)
 
 
-ASYNC = """
+SLOW_HANDLERS = """
 import os, time
-from sqlalchemy import text
+from pathlib import Path
 from consumer import Consumer
 
 wallet = Consumer("ledger", topics=["accounts"])
 
 @wallet.on("credited")
-async def credit(event, session):
+def work(event, session):
     with open(os.environ["STARTS"], "a") as starts:
         starts.write(f"{event.id}\\n")
-    time.sleep(float(os.environ["PACE"]))  # blocks the event loop
-    await session.execute(text("INSERT INTO public.effects VALUES (:id, 1)"), {"id": event.id})
-    await session.execute(text("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'"))
+    while not Path("gate").exists():
+        if os.environ["KIND"] == "CPU-bound":
+            for _ in range(2_000_000):
+                pass
+        else:
+            time.sleep(0.05)
+
+@wallet.on("awaited")
+async def block_the_event_loop(event, session):
+    work(event, session)
 """
 
 
-@pytest.mark.long
+def claimed_until(site: ConsumerHarness, claim_seconds: float) -> float:
+    """Return the time on the Redis clock at which the only claim expires."""
+    if isinstance(site, QueueHarness):
+        ((_, expiry),) = site.redis.zrange(f"{site.base}:claims", 0, -1, withscores=True)
+        return float(expiry / 1000)
+    now = redis_time(site)
+    (entry,) = site.redis.xpending_range(KEY, "ledger", "-", "+", 1)
+    return float(now - entry["time_since_delivered"] / 1000 + claim_seconds)
+
+
 @pytest.mark.parametrize(
-    ("site", "kind", "handlers"),
-    [("stream", "PACE", None), ("stream", "SPIN", None), ("stream", "PACE", ASYNC), ("queue", "PACE", None)],
-    ids=["sleeping", "CPU-bound", "blocked event loop", "job"],
+    ("site", "kind"),
+    [("stream", "sleeping"), ("stream", "CPU-bound"), ("stream", "blocked event loop"), ("queue", "sleeping")],
     indirect=["site"],
 )
-def test_o_12_o_85_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str, handlers: str | None) -> None:
-    """Checks the delivery count, because the ledger lock alone would prevent a second handler call."""
-    if handlers:
-        (site.folder / "shop.py").write_text(handlers)
-    pace = {kind: str(fault_seconds(2 * CLAIM_SECONDS, 10)), "CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS)}
-    for _ in range(2):
-        site.consumer(**pace)
-    site.ready(2)
-    site.add(1)
-    seen: set[int] = set()
-    eventually(lambda: seen.update(site.delivered()) or site.state()[1])
-    site.settled(1)
-    assert (max(seen), list(start_counts(site).values())) == (1, [1])
-    assert "lost claim" not in site.output()
+def test_o_12_o_85_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str) -> None:
+    """No other worker runs, because it would rightly take over the claim whenever this one is denied the CPU."""
+    claim_seconds = 0.3
+    site.hand_out(SLOW_HANDLERS)
+    send(site, "awaited" if kind == "blocked event loop" else "credited")
+    site.consumer(KIND=kind, CONSUMER_CLAIM_SECONDS=str(claim_seconds))
+    eventually(lambda: start_counts(site))
+    until = claimed_until(site, claim_seconds) + fault_seconds(2 * claim_seconds, 10)
+    eventually(lambda: claimed_until(site, claim_seconds) > until)
+    assert site.delivered() == [1]
+    (site.folder / "gate").touch()
+    eventually(lambda: site.pending() == 0)
+    assert (site.state()[2], start_counts(site).total()) == (1, 1)
 
 
 @pytest.mark.long
@@ -87,36 +100,32 @@ def test_o_12_o_85_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str
 def test_o_15_o_16_new_workers_do_not_reclaim_running_deliveries(site: ConsumerHarness) -> None:
     """Starting or restarting a worker reclaims nothing, and reclaiming does not depend on a worker starting."""
     gate = site.folder / "gate"
-    claim = {"CONSUMER_CLAIM_SECONDS": str(CLAIM_SECONDS), "GATE": str(gate)}
-    first = site.consumer(CONSUMER_PROCESS_NAME="first", **claim)
+    first = site.consumer(CONSUMER_PROCESS_NAME="first", CONSUMER_CLAIM_SECONDS="60", GATE=str(gate))
     if isinstance(site, QueueHarness):
         hold_several_jobs(site, "first", gate, 3)
     else:
         site.add(3)
         eventually(lambda: site.starts.read_text())
-    number = site.state()[0] + 3
-    begun = redis_time(site)
-    others = [site.consumer(CONSUMER_PROCESS_NAME=f"other{n}", **claim) for n in range(2)]
-    for restarts in range(2):
-        site.ready(3 + restarts)
-        others[0].send_signal(signal.SIGTERM)
-        assert others[0].wait(60) == 0
-        others[0] = site.consumer(CONSUMER_PROCESS_NAME="other0", **claim)
-    eventually(lambda: redis_time(site) > begun + 2 * CLAIM_SECONDS)
-    assert site.owners() == {b"first": 3}
-    gate.touch()
-    site.settled(number)
-    assert list(start_counts(site).values()) == [1] * number
+    applied = site.state()[0]
+    # A job's claim stores its expiry. A stream entry expires by the setting of the worker that reclaims it.
+    claim_seconds = "0.5" if isinstance(site, QueueHarness) else "60"
 
-    running = {b"first": first} | {f"other{n}".encode(): process for n, process in enumerate(others)}
-    gate.unlink()
-    site.add(1)
-    eventually(lambda: len(start_counts(site)) == number + 1)
-    (owner,) = site.owners()
-    running[owner].kill()
-    gate.touch()
-    site.settled(number + 1)
-    assert Counter(start_counts(site).values()) == {1: number, 2: 1}
+    def start_other(number: int) -> Process:
+        """Start a worker and wait until it applies a new delivery, which follows its first attempt to reclaim."""
+        other = site.consumer(CONSUMER_PROCESS_NAME="other", CONSUMER_CLAIM_SECONDS=claim_seconds)
+        site.add(1)
+        eventually(lambda: site.state()[0] == applied + number and site.owners() == {b"first": 3})
+        return other
+
+    other = start_other(1)
+    other.terminate()
+    assert other.wait(60) == 0
+    start_other(2)
+    first.kill()
+    first.wait()
+    site.expire_claims()
+    site.settled(applied + 5)
+    assert Counter(start_counts(site).values()) == {1: applied + 4, 2: 1}
 
 
 @pytest.mark.long
@@ -128,12 +137,11 @@ def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness
     eventually(lambda: site.starts.read_text())
     first.kill()
     first.wait()
-    abandoned = [entry_id for entry_id, _ in site.redis.xrange(KEY)]
     site.consumer(**settings)
     site.add(1)
     eventually(lambda: site.state()[0] == 1 and site.pending() == 2)
     assert site.delivered() == [1, 1]
-    site.redis.xclaim(KEY, "ledger", "fixed", 0, abandoned, idle=3_600_000, justid=True)
+    site.expire_claims()
     site.settled(3)
 
 
@@ -168,13 +176,15 @@ def test_o_35_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarne
     number = 50 * rounds
     site.add(number)
     site.redis.xreadgroup("ledger", "dead", {KEY: ">"})
+    limited = {"GATE": "closed", "UNGATED_CALLS": "8"}  # leaves work unfinished, however late the kills come
     for _ in range(rounds):
-        processes = [site.consumer(CONSUMER_BATCH_SIZE="10", PACE="0.05", **settings) for _ in range(3)]
         wanted = start_counts(site).total() + rng.randint(1, 15)
+        processes = [site.consumer(CONSUMER_BATCH_SIZE="10", PACE="0.05", **limited, **settings) for _ in range(3)]
         eventually(lambda: start_counts(site).total() >= wanted)  # noqa: B023
         for process in processes:
             time.sleep(rng.uniform(0, 0.05))
             process.kill()
+            process.wait()
     assert site.state()[1] < number, "every kill must interrupt work"
     site.consumer(**settings)
     site.settled(number)
@@ -242,42 +252,45 @@ FAILS_ONCE = """
 import os, psycopg
 from consumer import Consumer, Retry
 
-wallet = Consumer(os.environ["GROUP"], topics=["accounts"], retry=Retry(first_seconds=1))
+wallet = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=1))
 
 @wallet.on("credited", raw=True)
 def credit(event, connection):
     with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as other:
-        other.execute("INSERT INTO public.tries VALUES (%s, %s)", (wallet.name, event.id))
-        found = other.execute("SELECT count(*) FROM public.tries WHERE (who, id) = (%s, %s)", (wallet.name, event.id))
+        other.execute("INSERT INTO public.tries VALUES (%s)", (event.id,))
+        found = other.execute("SELECT count(*) FROM public.tries WHERE id = %s", (event.id,))
     if found.fetchone()[0] == 1:
         raise ValueError
 """
 
 
 @pytest.mark.long
-def test_o_83_retries_follow_the_database_clock(site: ConsumerHarness) -> None:
+@pytest.mark.parametrize("offset", ["+10m", pytest.param("-10m", marks=pytest.mark.extended)])
+def test_o_83_retries_follow_the_database_clock(site: ConsumerHarness, offset: str) -> None:
     """A skewed process clock neither skips the retry delay nor extends it by ten minutes."""
     site.hand_out(FAILS_ONCE)
-    site.tracebacks = 6
+    site.tracebacks = 3
     site.add(3)
     with site.connect() as connection:
-        connection.execute(
-            "CREATE TABLE public.tries (who text, id uuid, at timestamptz NOT NULL DEFAULT clock_timestamp())"
-        )
-        for group in ("ahead", "behind"):
-            site.consumer(GROUP=group, **skewed_clock("+10m" if group == "ahead" else "-10m"))
-        eventually(lambda: site.state()[2] == 6 and site.waiting() == 0)
+        connection.execute("CREATE TABLE public.tries (id uuid, at timestamptz NOT NULL DEFAULT clock_timestamp())")
+        site.consumer(**skewed_clock(offset))
+        eventually(lambda: site.state()[2] == 3 and site.waiting() == 0)
         rows = connection.execute(
-            "SELECT count(*), extract(epoch FROM max(at) - min(at))::float8 FROM public.tries GROUP BY who, id"
+            "SELECT count(*), extract(epoch FROM max(at) - min(at))::float8 FROM public.tries GROUP BY id"
         ).fetchall()
-    assert [number for number, _ in rows] == [2] * 6
+    assert [number for number, _ in rows] == [2] * 3
     assert all(delay >= 0.75 for _, delay in rows), rows
 
 
+@pytest.fixture
+def ports() -> Iterator[list[int]]:
+    with reserved_port() as first, reserved_port() as second:
+        yield [first, second]
+
+
 @pytest.mark.long
-def test_o_84_idle_workers_keep_updating_their_heartbeat(site: ConsumerHarness) -> None:
+def test_o_84_idle_workers_keep_updating_their_heartbeat(site: ConsumerHarness, ports: list[int]) -> None:
     """This includes a worker whose reads stay empty because another worker receives the events."""
-    ports = [free_port() for _ in range(2)]
     for port in ports:
         site.consumer(CONSUMER_HTTP_PORT=str(port), CONSUMER_BLOCK_SECONDS="2", CONSUMER_CHECK_SECONDS="0.4")
     eventually(lambda: all(health(port, "/readyz")[0] == 200 for port in ports), ignoring=(OSError,))

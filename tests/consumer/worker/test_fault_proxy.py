@@ -62,7 +62,7 @@ def test_the_proxy_drops_all_traffic_or_only_replies(echo: int) -> None:
         with pytest.raises(TimeoutError):
             client.recv(10)
         eventually(lambda: received == [b"a"])
-        proxy.drop_replies, proxy.deaf = False, True
+        proxy.deaf, proxy.drop_replies = True, False
         client.sendall(b"b")
         with pytest.raises(TimeoutError):
             client.recv(10)

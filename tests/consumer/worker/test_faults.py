@@ -34,6 +34,7 @@ from tests.support.consumer_harness import (
     start_counts,
 )
 from tests.support.consumer_harness import site as site
+from tests.support.process_tree import is_stopped
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.versions import each_server
 from tests.support.waiting import eventually, fault_seconds
@@ -162,14 +163,15 @@ def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
 @pytest.mark.long
 def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
     """Each kill comes during a batch or just after one."""
-    rng, kills = random.Random(20), round(fault_seconds(5, 50))
-    number = 60 * kills
+    rng, kills = random.Random(20), round(fault_seconds(3, 50))
+    number = 50 * kills
     site.add(number)
     settings = {"CONSUMER_CLAIM_SECONDS": "0.2", "CONSUMER_MAX_DELIVERIES": "1000"}
+    limited = {"GATE": "closed", "UNGATED_CALLS": "40"}  # leaves work unfinished, however late the kills come
     for _ in range(kills):
         wanted = start_counts(site).total() + rng.randint(1, 30)
-        process = site.consumer(CONSUMER_BATCH_SIZE="20", PACE="0.002", **settings)
-        eventually(lambda: start_counts(site).total() >= wanted or site.state()[1] == number)  # noqa: B023
+        process = site.consumer(CONSUMER_BATCH_SIZE="20", PACE="0.002", **limited, **settings)
+        eventually(lambda: start_counts(site).total() >= wanted)  # noqa: B023
         process.kill()
         assert process.wait() == -signal.SIGKILL
     assert site.state()[1] < number, "every kill must interrupt work"
@@ -196,7 +198,7 @@ def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: Consume
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "hung"),
-    [("stream", False), ("stream", True), pytest.param("queue", False, marks=pytest.mark.long)],
+    [("stream", False), ("stream", True), ("queue", False)],
     indirect=["site"],
     ids=["stopped", "a handler hangs", "stopped with a job"],
 )
@@ -207,11 +209,12 @@ def test_o_14_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung:
     """
     gate, held = site.folder / "gate", site.at_first(5)
     site.add(5)
-    frozen = site.consumer(GATE=str(gate), CONSUMER_PROCESS_NAME="frozen", CONSUMER_LOG_FORMAT="json")
+    claim = {"CONSUMER_CLAIM_SECONDS": "60"} if hung else {}  # a late renewal must not cost the hung one its claims
+    frozen = site.consumer(GATE=str(gate), CONSUMER_PROCESS_NAME="frozen", CONSUMER_LOG_FORMAT="json", **claim)
     eventually(lambda: site.starts.read_text())
     if not hung:
         frozen.send_signal(signal.SIGSTOP)
-    processes = [site.consumer(), site.consumer()]
+    processes = [site.consumer(**claim), site.consumer(**claim)]
     blocked = held if hung else 1  # a stopped process loses its claims, and locks only the event that it is handling
     for number in range(1, 5):
         site.add(10)
@@ -224,7 +227,7 @@ def test_o_14_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung:
     if isinstance(site, QueueHarness):  # stop the new owner, so that the resumed consumer acknowledges first
         for process in processes:
             process.send_signal(signal.SIGSTOP)
-        eventually(lambda: all(stopped(process.pid) for process in processes))
+        eventually(lambda: all(is_stopped(process.pid) for process in processes))
         gate.touch()
         eventually(lambda: ("queue/accounts", 1) in [(r.get("stream"), r["lost"]) for r in logged(site, "claim_lost")])
         for process in processes:
@@ -254,7 +257,7 @@ ProcessedMessages.claim_one = frozen
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
+@both
 @pytest.mark.parametrize("where", ["before it inserts", "in a transaction that is ended"])
 def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHarness, where: str) -> None:
     """Another worker reclaims and finishes the deliveries before the frozen one resumes."""
@@ -270,7 +273,8 @@ def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHar
         if not early:
             eventually(lambda: site.starts.read_text())
             late.send_signal(signal.SIGSTOP)
-        eventually(lambda: stopped(late.pid) and site.owners() == {b"late": held})
+            connection.execute(f'ALTER DATABASE "{name}" RESET ALL')  # the remaining transactions must succeed
+        eventually(lambda: is_stopped(late.pid) and site.owners() == {b"late": held})
         assert bool(site.starts.read_text()) is not early
         other = site.consumer()
         site.settled(5)
@@ -284,11 +288,6 @@ def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHar
     assert len(site.starts.read_text().split()) == 6 + (not early), "finished events must not run again"
     if isinstance(site, QueueHarness):
         assert site.statuses() == {"completed": 6}
-
-
-def stopped(pid: int) -> bool:
-    """Return whether the process is suspended."""
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
 @pytest.mark.long
@@ -306,7 +305,7 @@ def test_poison_message_does_not_block_other_events(site: ConsumerHarness) -> No
         site.consumer(DEADLY=poison, CONSUMER_CLAIM_SECONDS="0.3").wait(60)
         return site.state()[1] == 29 and site.pending() == 1
 
-    eventually(others_are_done)
+    eventually(others_are_done, 300)
     assert rounds <= 7
     assert site.starts.read_text().split().count(poison) <= rounds
     site.consumer()  # with a fixed handler

@@ -6,6 +6,7 @@ import logging
 import threading
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -93,14 +94,18 @@ def test_locked_dead_letter_does_not_block_other_events(
     assert processor.process(batch) == [DUPLICATE, DEAD, DUPLICATE]
 
 
-def test_role_timeout_shorter_than_the_lock_wait(database: Database, caplog: pytest.LogCaptureFixture) -> None:
-    engine = connections.engine(f"{database.url}?options=-c%20statement_timeout%3D300", "handlers")
+def test_cancelled_lock_wait_does_not_block_other_events(
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A role's statement_timeout raises the same error, but on a busy machine it also cancels other statements."""
     batch = three("credited")
-    with frozen(database.url) as (ledger, connection):
+    cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
+    with ThreadPoolExecutor(1) as pool, frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
-        assert Processor(wallet(), engine, patience_seconds=3600).process(batch) == [APPLIED, HELD, APPLIED]
+        outcomes = pool.submit(Processor(wallet(), engine, patience_seconds=3600).process, batch)
+        eventually(lambda: database.one(cancel, connection.info.backend_pid))
+        assert outcomes.result(60) == [APPLIED, HELD, APPLIED]
     assert errors(caplog) == []
-    engine.dispose()
 
 
 @pytest.fixture
@@ -261,17 +266,19 @@ def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: C
         assert worker.run_once() == {APPLIED: 1}
 
 
-@pytest.mark.long
 def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     consumer = wallet()
-    worker = start(consumer, transport, check_seconds=1, block_seconds=0.001)
+    worker = start(consumer, transport, check_seconds=60, block_seconds=0.001)
+    poll_retries = worker._fetcher.retries.timer.trigger
     transport.add(TOPIC, entry("renamed at last", {"name": "new"}, version=1))
     assert worker.run_once() == {PARKED: 1}
     consumer.on("renamed at last", order=Order.LATEST)(rename)
     with frozen(database.url) as (ledger, connection):
         ledger.versions.lock(connection, [Entity(TOPIC, "renamed at last", "A")])
         database.let_go()
+        poll_retries()
         eventually(lambda: worker.run_once() == {HELD: 1})
         assert [worker.run_once() for _ in range(10)] == [{}] * 10
+    poll_retries()
     eventually(lambda: worker.run_once() == {APPLIED: 1})

@@ -36,7 +36,7 @@ def test_dead_letter_is_kept(site: ConsumerHarness) -> None:
     site.tracebacks = 1 + MAX_CALLBACK_STARTS
     site.hand_out(HANDLERS)
     site.add(1)
-    site.consumer(CONSUMER_PROCESSES="2", CONSUMER_LOG_FORMAT="json")
+    site.consumer(CONSUMER_PROCESSES="2", CONSUMER_LOG_FORMAT="json", CONSUMER_CLAIM_SECONDS="600")
     eventually(lambda: site.dead() and len(logged(site, "on_dead_failed")) == MAX_CALLBACK_STARTS, timeout_seconds=120)
     with site.connect() as connection:
         assert connection.execute("SELECT reason FROM public.dead_letters").fetchall() == [("rejected",)]

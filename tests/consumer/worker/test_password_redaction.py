@@ -6,11 +6,10 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +24,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support import forkserver
 from tests.support.paths import ROOT
-from tests.support.probing import free_port, http_request
+from tests.support.probing import http_request, reserved_port
 from tests.support.stream_harness import event
 from tests.support.waiting import eventually
 
@@ -39,12 +38,8 @@ def run_command(
     until: str,
     stop: bool,
     handlers: str = "from consumer import Consumer\nwallet = Consumer('wallet', topics=['accounts'])\n",
-    fresh_interpreter: bool = False,
 ) -> tuple[int, str, str]:
     """Run a command to its end or, with `stop`, until it prints `until`.
-
-    Args:
-        fresh_interpreter: Bypass the fork server, whose children show its command line instead of their own.
 
     Returns:
         The exit code, the output, and the process's command line and HTTP responses.
@@ -53,22 +48,24 @@ def run_command(
     (tmp_path / "shop.py").write_text(handlers)
     output = tmp_path / "output"
     clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
-    quick = {
-        f"{side}_{name}_SECONDS": value
-        for side in ("CONSUMER", "OUTBOX")
-        for name, value in (("BACKOFF_MAX", "0.05"), ("REDIS_TIMEOUT", "1"))
-    }
-    port = free_port()
-    quick |= {"CONSUMER_HTTP_PORT": str(port), "OUTBOX_HTTP_PORT": str(port)}
-    with output.open("wb") as sink:
-        process = (subprocess.Popen if fresh_interpreter else forkserver.Child)(
+    with reserved_port() as port, output.open("wb") as sink, ExitStack() as cleanup:
+        defaults = {
+            f"{side}_{name}": value
+            for side in ("CONSUMER", "OUTBOX")
+            for name, value in (
+                ("BACKOFF_MAX_SECONDS", "0.2"),
+                ("REDIS_TIMEOUT_SECONDS", "20"),
+                ("HTTP_PORT", str(port)),
+            )
+        }
+        process = forkserver.Child(
             [sys.executable, "-m", *command],
-            env=clean | environment | quick | {"PYTHONPATH": f"{ROOT}:{tmp_path}"},
+            env=clean | defaults | environment | {"PYTHONPATH": f"{ROOT}:{tmp_path}"},
             cwd=tmp_path,
             stdout=sink,
             stderr=sink,
         )
-    try:
+        cleanup.callback(process.kill)
         eventually(lambda: process.poll() is not None or (stop and until in output.read_text()))
         shown = Path(f"/proc/{process.pid}/cmdline").read_text() if process.poll() is None else ""
         if stop:
@@ -78,8 +75,6 @@ def run_command(
                 shown += body.decode()
             process.send_signal(signal.SIGTERM)
         return process.wait(60), output.read_text(), shown
-    finally:
-        process.kill()
 
 
 @pytest.fixture
@@ -140,6 +135,9 @@ def test_o_95_no_command_ever_shows_a_password(
 
     malformed = protected_urls["REDIS_URL"].replace("127.0.0.1:", "127.0.0.1:x")
     in_tls = protected_urls["REDIS_URL"].replace("redis:", "rediss:")
+    short_timeout = {
+        f"{side}_REDIS_TIMEOUT_SECONDS": "1" for side in ("CONSUMER", "OUTBOX")
+    }  # Redis ignores the handshake
     postgresql_faults = {
         "wrong password of PostgreSQL": (wrong("DATABASE_URL"), "password authentication failed"),
         "PostgreSQL is down": (down("DATABASE_URL"), "Connection refused"),
@@ -151,12 +149,12 @@ def test_o_95_no_command_ever_shows_a_password(
     redis_faults = {
         "wrong password of Redis": (wrong("REDIS_URL"), "invalid username-password pair"),
         "Redis is down": (down("REDIS_URL"), "Connection refused"),
-        "no TLS in Redis": (protected_urls | {"REDIS_URL": in_tls}, "retry"),
+        "no TLS in Redis": (protected_urls | {"REDIS_URL": in_tls} | short_timeout, "retry"),
     }
     not_postgresql = (protected_urls | {"DATABASE_URL": f"postgres//shop:{ENCODED}@h"}, "DATABASE_URL")
     # Command, name, environment, expected output, and result: 1 fails, -1 succeeds, 0 runs until it is stopped.
     cases: list[tuple[Sequence[str], str, dict[str, str], str, int]] = []
-    for command, started in ((RUN, "consumer wallet started"), (RELAY, "relay started")):
+    for command, started in ((RUN, "action=consumer_started"), (RELAY, "relay started")):
         cases.append((command, "healthy", protected_urls, started, 0))
         cases += [(command, case, *faulty, 0) for case, faulty in (postgresql_faults | redis_faults).items()]
         cases.append((command, "invalid PostgreSQL URL", *not_postgresql, 1))
@@ -178,9 +176,8 @@ def test_o_95_no_command_ever_shows_a_password(
         record(connection, event("credited", {"amount": "1.00"}, key="A"))  # so that the relay needs Redis
 
     def run(number: int) -> tuple[int, str, str]:
-        command, name, environment, until, code = cases[number]
-        fresh = code == 0 and name == "healthy"
-        return run_command(command, environment, tmp_path / str(number), until, stop=code == 0, fresh_interpreter=fresh)
+        command, _, environment, until, code = cases[number]
+        return run_command(command, environment, tmp_path / str(number), until, stop=code == 0)
 
     with ThreadPoolExecutor(4) as pool:
         for case, (status, output, shown) in zip(cases, pool.map(run, range(len(cases))), strict=True):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections import Counter
@@ -22,13 +21,6 @@ from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 APPLIED, STALE = Outcome.APPLIED, Outcome.STALE
 #: Three iterations read 16, 64 and 256 events. The rest are prefetched during the third.
 EVENTS, FIRST = 500, 16 + 64 + 256
-
-
-@pytest.fixture(autouse=True)
-def _no_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep read and group sizes independent of the machine's speed."""
-    monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 3600)
-    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", math.inf)
 
 
 def batch_consumer(order: Order = Order.ANY) -> Consumer:
@@ -256,5 +248,5 @@ def test_fixed_call_overhead_does_not_shrink_batches(
         calls.append(len(events))
 
     transport = filled(MemoryTransport())
-    drain(start(consumer, transport), transport, deliveries=EVENTS)
+    drain(start(consumer, transport, claim_seconds=60), transport, deliveries=EVENTS)
     assert calls == [16, 64, 256, EVENTS - FIRST]

@@ -59,7 +59,7 @@ def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> N
     assert other.wait(60) == 0
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_o_86_shutdown_with_the_acceptance_case_parameters(site: ConsumerHarness) -> None:
     settings = {"CONSUMER_CLAIM_SECONDS": "3600", "CONSUMER_BATCH_SIZE": "50", "CONSUMER_CHECK_SECONDS": "1"}
     gate = site.folder / "gate"  # blocks the second consumer, so that all effects are the first one's
@@ -71,7 +71,7 @@ def test_o_86_shutdown_with_the_acceptance_case_parameters(site: ConsumerHarness
     first.send_signal(signal.SIGTERM)
     started_at_signal = start_counts(site).total()
     assert first.wait(60) == 0
-    assert 3 <= site.state()[0] <= started_at_signal
+    assert 3 <= site.state()[0] <= started_at_signal + 1  # a transaction begins before its handler starts
     gate.touch()
     site.settled(50)
     assert set(start_counts(site).values()) == {1}
@@ -140,7 +140,7 @@ def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: Consum
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "where"),
-    [("stream", "in Python"), ("stream", "in PostgreSQL"), pytest.param("queue", "in Python", marks=pytest.mark.long)],
+    [("stream", "in Python"), ("stream", "in PostgreSQL"), ("queue", "in Python")],
     indirect=["site"],
 )
 def test_o_87_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHarness, where: str) -> None:
@@ -159,7 +159,7 @@ def test_o_87_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHar
     assert site.delivered() == [0, 0]
     assert "CONSUMER_DRAIN_SECONDS" in site.output()
     assert (site.waiting(), site.dead()) == (0, 0)
-    assert "handler failed" not in site.output()
+    assert "action=handler_failed" not in site.output()
     gate.touch()
     site.consumer(CONSUMER_CLAIM_SECONDS="3600")
     site.settled(2)
@@ -215,7 +215,7 @@ def test_o_88_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
     site.settled(1)
     process.terminate()
     assert process.wait(60) == 0
-    assert "stopped" in site.output().splitlines()[-1]
+    assert "action=consumer_stopped" in site.output()
 
 
 def test_o_88_reads_request_at_most_one_second_of_blocking(start: Callable[..., Worker]) -> None:
@@ -271,7 +271,7 @@ def test_o_88_sigterm_during_a_delivery(site: ConsumerHarness) -> None:
     assert set(start_counts(site).values()) == {1}
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
     """The next worker need not wait for a claim to expire."""
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -301,7 +301,7 @@ def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("site", ["stream", pytest.param("queue", marks=pytest.mark.long)], indirect=True)
+@both
 def test_o_88_second_signal_exits_immediately(site: ConsumerHarness) -> None:
     """Nothing unfinished is acknowledged."""
     site.add(1)

@@ -28,6 +28,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamTransport, stream_of
 from tests.support.catalog import existing_partitions
+from tests.support.restore import records
 from tests.support.stream_harness import StreamHarness, drain, event
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, credit, entry, wallet
@@ -350,7 +351,7 @@ def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: i
 @pytest.mark.long
 def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
     def messages(action: str) -> list[str]:
-        return [record.getMessage() for record in caplog.records if getattr(record, "action", "") == action]
+        return [record.getMessage() for record in records(caplog, action)]
 
     caplog.set_level(logging.INFO)
     relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001, check_seconds=0.02)
@@ -366,9 +367,8 @@ def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog
     later = site.worker(wallet(name="reports"))
     drain(later, 3)
     site.worker(wallet(name="reports")).run_once()
-    ledger, reports = messages("topic_begun")
-    assert "0 events" in ledger
-    assert "3 events" in reports
+    assert [record.__dict__["events"] for record in records(caplog, "topic_begun")] == [0, 3]
+    _, reports = messages("topic_begun")
     assert f"outbox replay --topic {TOPIC} --group reports" in reports
     assert len(messages("first_published")) == 1
     ledger, reports = messages("first_applied")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -119,18 +120,21 @@ def test_suspects_yield_to_new_deliveries_without_starving(database: Database, s
     for _ in range(2):
         transport.add(TOPIC, entry("bad", subject="suspect"))
     abandon_deliveries(transport, 2)
-    worker = start(bad(handler), transport, claim_seconds=1, batch_size=2)
+    worker = start(bad(handler), transport, batch_size=2)
 
     def fresh() -> bool:
         transport.add(TOPIC, entry("bad", subject="new"))
         worker.run_once()
         return ran.count("suspect") == 2
 
+    for _ in range(3):
+        fresh()
+    assert ran == ["new"] * 3
+    timer = worker._fetcher._reclaimer.suspects_timer
+    assert timer.due_at <= time.monotonic() + 3600 / 2
+    timer.trigger()
     eventually(fresh)
-    first = ran.index("suspect")
-    assert ran[:first] == ["new"] * first
-    assert first >= 2
-    assert ran[first:] == ["suspect", "new", "new", "suspect"]
+    assert ran[3:] == ["suspect", "new", "new", "suspect"]
 
 
 def test_suspects_are_released_with_unchanged_counts(database: Database, start: Callable[..., Worker]) -> None:

@@ -150,12 +150,13 @@ def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
 
 
 @any_concurrency
-def test_running_retry_keeps_its_lease(harness, concurrency):
+def test_running_retry_keeps_its_lease(harness, monkeypatch, concurrency):
+    monkeypatch.setattr("consumer.worker.leases._RENEWALS", 12_000)  # every 50 ms
     gate, consumer = harness.gate(), Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=0.01))
     flaky = fail_once()
     consumer.job("send")(lambda job: (flaky(job), gate.hold(job))[1])
     jobs = harness.jobs(1)
-    harness.start(consumer, concurrency=concurrency, claim_seconds=1.5)
+    harness.start(consumer, concurrency=concurrency, claim_seconds=600)
     eventually(lambda: gate.inside)
     expiry = harness.count("SELECT next_attempt_at FROM message_failures")
     eventually(lambda: harness.count("SELECT next_attempt_at FROM message_failures") > expiry)

@@ -44,15 +44,17 @@ def test_only_the_job_that_crashes_the_process_is_dead_lettered(site):
         ]
 
 
-@pytest.mark.parametrize(("ending", "code", "claim"), [(signal.SIGKILL, -9, "0.5"), (signal.SIGTERM, 75, "600")])
-def test_interrupted_jobs_run_again_in_the_next_process(site, ending, code, claim):
+@pytest.mark.parametrize(("ending", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 75)])
+def test_interrupted_jobs_run_again_in_the_next_process(site, ending, code):
     (site.folder / "closed").touch()
     site.add(30)
-    first = run(site, CONSUMER_DRAIN_SECONDS="0.1", CONSUMER_CLAIM_SECONDS=claim)
+    first = run(site, CONSUMER_DRAIN_SECONDS="0.1", CONSUMER_CLAIM_SECONDS="600")
     eventually(lambda: len(start_counts(site)) == 20)
     first.send_signal(ending)
     assert first.wait(60) == code
+    if ending == signal.SIGKILL:
+        site.expire_claims()
     (site.folder / "closed").unlink()
-    run(site, CONSUMER_CLAIM_SECONDS="3" if ending == signal.SIGKILL else claim)
+    run(site, CONSUMER_CLAIM_SECONDS="600")
     eventually(lambda: site.statuses() == {"completed": 30})
     assert sorted(start_counts(site).values()) == [1] * 10 + [2] * 20

@@ -1,5 +1,6 @@
 """Transactional handlers with a concurrency above 1."""
 
+import itertools
 import threading
 import time
 
@@ -44,7 +45,7 @@ def test_connections_are_bounded(harness):
     harness.events(30)
     harness.start(gated(gate), concurrency=20, max_connections=3)
     eventually(lambda: gate.inside == 3)
-    assert harness.connections("idle in transaction") == 3
+    eventually(lambda: harness.connections("idle in transaction") == 3)  # the reader has short transactions too
     gate.open()
     harness.applied(30)
     assert gate.peak == 3
@@ -60,7 +61,8 @@ def test_slow_handler_delays_no_other_event(harness):
     eventually(lambda: harness.outcomes() == {"applied": 50} and harness.pending() == 1)
 
 
-def test_burst_after_quick_events_is_shared_among_threads_and_workers(harness):
+def test_burst_after_quick_events_is_shared_among_threads_and_workers(harness, monkeypatch):
+    monkeypatch.setattr("consumer.worker.concurrent.dispatcher._RELEASE_SECONDS", 0.05)
     gate = harness.gate()
     harness.events(50, type="quick")
     harness.start(gated(gate), concurrency=4)
@@ -113,7 +115,8 @@ def test_failures_are_retried_and_each_effect_commits_once(harness):
 @pytest.mark.long
 def test_retry_that_outlasts_its_lease_causes_no_busy_loop(harness):
     gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=0.01))
-    consumer.on("credited")(lambda event, session: gate.hold(event) if event.delivery_count > 1 else 1 / 0)
+    calls = itertools.count()
+    consumer.on("credited")(lambda event, session: gate.hold(event) if next(calls) else 1 / 0)
     harness.events(1)
     worker = harness.start(consumer, concurrency=2, claim_seconds=0.5, check_seconds=0.1)
     eventually(lambda: gate.inside)
@@ -136,7 +139,7 @@ def test_lost_commits_and_replies_apply_each_event_once(harness, when):
 
 
 def test_stop_finishes_running_handlers_and_starts_no_other(harness):
-    gate = harness.gate()
+    gate, earlier = harness.gate(), set(threading.enumerate())
     harness.events(20, type="quick")
     worker = harness.start(gated(gate), concurrency=3)
     harness.applied(20)
@@ -149,7 +152,7 @@ def test_stop_finishes_running_handlers_and_starts_no_other(harness):
     harness.join(worker)
     assert harness.effects == 3
     eventually(lambda: harness.connections() == 0)
-    eventually(lambda: not [thread for thread in threading.enumerate() if thread.name.startswith("worker-")])
+    eventually(lambda: not any(thread.name.startswith("worker-") for thread in set(threading.enumerate()) - earlier))
     harness.start(gated(gate), concurrency=3)  # its claim period outlasts the test
     harness.applied(33)
 
@@ -171,10 +174,9 @@ def test_abandon_rolls_back_every_running_handler(harness):
 def test_liveness_fails_while_one_handler_is_stuck(harness):
     gate = harness.gate()
     harness.events(1)
-    worker = harness.start(gated(gate), concurrency=2, standstill_seconds=1)
+    worker = harness.start(gated(gate), concurrency=2, standstill_seconds=0.2)
     health = Health(worker.pulses, 3600)  # so that only the handler's own limit can be exceeded
-    eventually(lambda: health.loops()[0].status == "stands still")
-    assert "credit" in health.loops()[0].why
+    eventually(lambda: any(loop.status == "stands still" and "credit" in loop.why for loop in health.loops()))
     gate.open()
     eventually(lambda: health.loops()[0].status == "ok")
 
@@ -204,6 +206,6 @@ def test_suspected_poison_message_runs_alone(harness):
 
 @pytest.mark.parametrize("name", ["concurrency", "max_connections"])
 @pytest.mark.parametrize("value", [0, -1, "many"])
-def test_invalid_limit_is_refused(harness, name, value):
+def test_invalid_limit_is_refused(name, value):
     with pytest.raises(SettingsError, match=f"CONSUMER_{name.upper()}"):
-        ConsumerSettings(**harness.addresses, **{name: value})
+        ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused", **{name: value})

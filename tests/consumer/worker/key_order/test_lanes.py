@@ -14,6 +14,7 @@ from consumer.worker.shared_state import CrashRecord
 from outbox.errors import TransportUnavailable
 from tests.support.consumer_harness import KEY, start_counts
 from tests.support.key_order import GROUP, TOPIC
+from tests.support.process_tree import is_stopped
 from tests.support.waiting import eventually
 
 OWNED = "SELECT count(*) FROM consumer_lanes JOIN consumer_workers ON owner = token GROUP BY owner ORDER BY 1"
@@ -186,7 +187,9 @@ def test_order_survives_a_killed_and_a_frozen_process(site):
     site.add(60)
     published = [fields[b"id"].decode() for _, fields in site.redis.xrange(KEY)]
     processes = [site.consumer(CONSUMER_MAX_DELIVERIES="100") for _ in range(3)]
-    eventually(lambda: len(start_counts(site)) == 41 and "stay pending" in site.output(), 60)
+    frozen = eventually(lambda: int((site.folder / "once-40").read_text()), ignoring=(FileNotFoundError, ValueError))
+    eventually(lambda: is_stopped(frozen) and "action=ledger_held" in site.output())
+    assert len(start_counts(site)) == 41
     for process in processes:
         process.may_end = process.pid == int((site.folder / "once-20").read_text())
         if not process.may_end:
