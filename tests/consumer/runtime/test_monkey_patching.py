@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from outbox import Event
 from pytest_outbox import missing
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.stream_harness import StreamHarness
 from tests.support.waiting import eventually
@@ -37,7 +39,9 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHa
 
 
 @contextmanager
-def run(harness: StreamHarness, folder: Path, library: str, patch: str) -> Iterator[subprocess.Popen[str]]:
+def run(
+    harness: StreamHarness, folder: Path, library: str, patch: str, start: Any = subprocess.Popen
+) -> Iterator[subprocess.Popen[str]]:
     if not find_spec(library):
         missing(f"no {library}")
     (folder / "shop.py").write_text(patch + HANDLERS)
@@ -48,7 +52,7 @@ def run(harness: StreamHarness, folder: Path, library: str, patch: str) -> Itera
         "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
     }
     command = [sys.executable, "-m", "consumer", "run", "shop:shop", "--processes", "2"]
-    with subprocess.Popen(command, env=environment, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
+    with start(command, env=environment, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -67,7 +71,7 @@ def test_gevent_consumes_with_a_warning(harness: StreamHarness, tmp_path: Path) 
 
 
 def test_eventlet_is_refused(harness: StreamHarness, tmp_path: Path) -> None:
-    with run(harness, tmp_path, "eventlet", "import eventlet; eventlet.monkey_patch()") as process:
+    with run(harness, tmp_path, "eventlet", "import eventlet; eventlet.monkey_patch()", Child) as process:
         _, log = process.communicate(timeout=60)
     assert process.returncode == 1
     assert "select.poll" in log.splitlines()[-1]

@@ -38,7 +38,8 @@ def client(redis_url: str, prefix: str) -> Iterator[redis.Redis]:
         client.delete(prefix, *client.scan_iter(f"{prefix}*", count=1000))
 
 
-@pytest.mark.parametrize(("kind", "number"), [("stream", 1), ("stream", 4), ("queue", 1), ("queue", 4)])
+@pytest.mark.parametrize("number", [pytest.param(1, marks=pytest.mark.extended), 4])
+@pytest.mark.parametrize("kind", ["stream", "queue"])
 def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind: str, number: int) -> None:
     streams = [f"queue/q{n}" if kind == "queue" else f"t{n}" for n in range(number)]
     with closing(Router.from_url(redis_url, prefix=prefix, timeout_seconds=60)) as router:
@@ -69,7 +70,7 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
         assert (len(claimed), more) == (136, False)
 
 
-@pytest.mark.parametrize("count", [1, 8, 100])
+@pytest.mark.parametrize("count", [1, pytest.param(8, marks=pytest.mark.extended), 100])
 def test_worker_reads_in_pages(database_url: str, redis_url: str, count: int) -> None:
     consumer, batches, transport = Consumer("group", topics=["t"]), [], MemoryTransport()
     consumer.on_batch("e")(lambda events, session: batches.append(sum(len(event.data) for event in events)))

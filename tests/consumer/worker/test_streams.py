@@ -246,7 +246,9 @@ def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("threshold", [None, 5], ids=["nothing prepared", "prepared"])
+@pytest.mark.parametrize(
+    "threshold", [pytest.param(None, marks=pytest.mark.extended), 5], ids=["nothing prepared", "prepared"]
+)
 def test_o_74_a_column_is_added_under_running_processes(
     site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
