@@ -10,7 +10,7 @@ from django.db.transaction import Atomic
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 
-def test_psycopg_lock_used_by_guard(database_url: str) -> None:
+def test_psycopg_lock_used_by_driver_lock(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         assert [connection.lock.locked() for _ in connection.cursor().stream("SELECT 1")] == [True]
         assert not connection.lock.locked()
