@@ -20,6 +20,8 @@ Connection = psycopg.Connection[Any]
 
 #: Maximum rows moved from the default partition to a new one. A range with more stays in the default partition.
 MOVED_ROWS: Final = 10_000
+#: Limits for a transaction that blocks all writers: its idle time, and each statement that adds a partition.
+_IDLE_TIMEOUT_SECONDS, _STATEMENT_TIMEOUT_SECONDS = 2, 1
 _UNBOUNDED: Final = {"MINVALUE": -(1 << 63), "MAXVALUE": 1 << 63}
 
 
@@ -45,6 +47,11 @@ class NeedsLock(Exception):
     """A range that was assumed to be idle has received rows."""
 
 
+def _set_timeout(connection: Connection, setting: LiteralString, seconds: float) -> None:
+    """Set a timeout until the end of the transaction."""
+    connection.execute(sql.SQL("SET LOCAL {} = {}").format(sql.SQL(setting), round(seconds * 1000)))
+
+
 @contextmanager
 def _short_transaction(connection: Connection) -> Iterator[None]:
     """Open a transaction for locks that block all writers.
@@ -57,7 +64,7 @@ def _short_transaction(connection: Connection) -> Iterator[None]:
     try:
         with isolation.transaction(connection):
             connection.execute("SET LOCAL lock_timeout = '250ms'")
-            connection.execute("SET LOCAL idle_in_transaction_session_timeout = '2s'")
+            _set_timeout(connection, "idle_in_transaction_session_timeout", _IDLE_TIMEOUT_SECONDS)
             yield
     except psycopg.errors.IdleInTransactionSessionTimeout as error:
         raise psycopg.OperationalError(
@@ -170,7 +177,7 @@ class PartitionedTable:
                 return False
             busy = busy or row[0] > 0
         with _short_transaction(connection):
-            connection.execute("SET LOCAL statement_timeout = '1s'")
+            _set_timeout(connection, "statement_timeout", _STATEMENT_TIMEOUT_SECONDS)
             if not self._try_lock(connection, "make"):
                 return False
             present = self.present(connection)

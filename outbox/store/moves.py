@@ -27,6 +27,9 @@ from outbox.errors import AlreadySealed
 
 _log = logging.getLogger("outbox.relay")  # the name is public: applications configure it
 
+#: Longest time for which a frozen relay can hold the adoption lock.
+_IDLE_TIMEOUT_SECONDS = 2
+
 #: Reported by status and doctor until a relay has adopted the outbox.
 NOT_ADOPTED: Final = (
     "the outbox was moved from another PostgreSQL cluster, and no relay has adopted it yet. "
@@ -130,8 +133,8 @@ def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None
         return connection.execute(_compose(statement, schema, timeline=timeline))
 
     with connection.transaction():
-        # A frozen relay must not hold the lock indefinitely.
-        execute("SET LOCAL idle_in_transaction_session_timeout = '2s'")
+        milliseconds = round(_IDLE_TIMEOUT_SECONDS * 1000)
+        connection.execute(sql.SQL("SET LOCAL idle_in_transaction_session_timeout = {}").format(milliseconds))
         execute("LOCK TABLE {outbox_batch} IN ACCESS EXCLUSIVE MODE")
         if not locate(connection, schema).moved:
             return
