@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,6 +13,7 @@ import redis
 from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
+from outbox.embedded.system import random_free_port
 from tests.support.waiting import eventually
 
 SLOTS = 16_384
@@ -44,7 +45,7 @@ class Cluster:
         self._stack = ExitStack()
         self.nodes = [
             ValkeyServer(program=program, settings=_SETTINGS | {"cluster-port": str(port)} | (settings or {}))
-            for port in _free_ports(count)
+            for port in _bus_ports(count)
         ]
 
     def __enter__(self) -> Self:
@@ -85,6 +86,11 @@ class Cluster:
     def url(self) -> str:
         """The cluster URL."""
         return f"redis+cluster://{','.join(f'127.0.0.1:{node.port}' for node in self.nodes[: self.size])}"
+
+    @cached_property
+    def shared_client(self) -> Any:
+        """A `RedisCluster` client that closes with the cluster. Creating one is expensive."""
+        return self._stack.enter_context(self.raw(protocol=2))
 
     def raw(self, **options: Any) -> Any:
         """Return a `RedisCluster` client."""
@@ -127,6 +133,11 @@ class Cluster:
 
     # --- operations ---
 
+    def set_node_timeout(self, seconds: float) -> None:
+        """Set the silence after which a node counts as failed. It starts at one second, which speeds up formation."""
+        for client in self.clients:
+            client.config_set("cluster-node-timeout", round(seconds * 1000))
+
     def move(self, slot: int, source: int, target: int) -> Iterator[str]:
         """Migrate a slot and its keys between primaries, yielding after each step."""
         self.clients[target].execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", self.id(source))
@@ -152,9 +163,9 @@ class Cluster:
         raise LookupError(f"no node replicates node {primary}")
 
 
-def _free_ports(count: int) -> Sequence[int]:
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("127.0.0.1", 0))
-        return [probe.getsockname()[1] for probe in probes]
+def _bus_ports(count: int) -> set[int]:
+    """Return unused ports outside the range that the kernel assigns to outgoing connections."""
+    ports: set[int] = set()
+    while len(ports) < count:
+        ports.add(random_free_port())
+    return ports

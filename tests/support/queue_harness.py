@@ -14,7 +14,7 @@ from outbox.envelope import wire
 from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, ListTransport, Marker, Part, Settled, Transport
 from outbox.transport.redis.servers import Server as OneServer
-from tests.support.transports import CLIENTS, SERVERS, Queue, label, marker
+from tests.support.transports import CLIENTS, SERVERS, Queue, label, marker, server_marks
 
 GROUP, MAIL = "mailer", "queue/mail"
 COMPLETED, WAITING, FAILED = (
@@ -37,9 +37,9 @@ KEYS = {
 }
 
 
-#: Each server and a cluster. All but the last server are marked long.
+#: Each server and a cluster.
 BACKENDS = [
-    pytest.param(("queue", name, *CLIENTS[number % 2]), id=name, marks=() if name == SERVERS[-1] else pytest.mark.long)
+    pytest.param(("queue", name, *CLIENTS[number % 2]), id=name, marks=server_marks(name))
     for number, name in enumerate(SERVERS)
 ]
 BACKENDS.append(pytest.param(("queue-cluster", SERVERS[-1], 3), id=f"{SERVERS[-1]}-cluster", marks=pytest.mark.long))

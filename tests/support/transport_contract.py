@@ -27,6 +27,7 @@ from tests.support.transports import (
     SERVERS,
     label,
     marker,
+    server_marks,
 )
 
 BINARY = bytes(range(256))
@@ -62,25 +63,29 @@ class Memory:
             pending[int(delivery.receipt)].delivered_at = float("-inf")
 
 
-def _backend(*details: Any, long: bool = False) -> Any:
-    return pytest.param(details, id="-".join(map(str, details)), marks=pytest.mark.long if long else ())
+def _backend(*details: Any, marks: Any = ()) -> Any:
+    return pytest.param(details, id="-".join(map(str, details)), marks=marks)
 
 
 def _standalone(kind: str) -> list[Any]:
     """Return each server once, rotating the client configuration."""
     return [
-        _backend(kind, name, *CLIENTS[number % len(CLIENTS)], long=number > 0)
+        _backend(kind, name, *CLIENTS[number % len(CLIENTS)], marks=server_marks(name))
         for number, name in enumerate(reversed(SERVERS))
     ]
 
 
-REDIS_STREAMS = [*_standalone("server"), _backend("cluster", SERVERS[-1], 3, long=True)]
-QUEUES = [*_standalone("queue"), _backend("queue-cluster", SERVERS[0], 2, long=True)]
+REDIS_STREAMS = [*_standalone("server"), _backend("cluster", SERVERS[-1], 3, marks=pytest.mark.long)]
+QUEUES = [*_standalone("queue"), _backend("queue-cluster", SERVERS[0], 2, marks=pytest.mark.long)]
 #: Reply parsing is tested with every client configuration.
 ALL_CLIENTS = [
     _backend("memory"),
     *(_backend(kind, name, *client) for kind in ("server", "queue") for name in SERVERS for client in CLIENTS),
-    *(_backend(kind, SERVERS[-1], protocol, long=True) for kind in ("cluster", "queue-cluster") for protocol in (2, 3)),
+    *(
+        _backend(kind, SERVERS[-1], protocol, marks=pytest.mark.long)
+        for kind in ("cluster", "queue-cluster")
+        for protocol in (2, 3)
+    ),
 ]
 STREAMS = [pytest.param(("memory",), id="memory"), *REDIS_STREAMS]
 #: Queues retain only outstanding jobs and deduplicate them by ID.

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import redis
 
 from outbox.embedded import redis_servers
@@ -26,6 +27,13 @@ SERVERS = sorted(redis_servers())
 CLIENTS = [(2, False), (3, True), (2, True), (3, False)]
 
 
+def server_marks(name: str) -> list[pytest.MarkDecorator]:
+    """Return the marks for repeating a test on a server. CI uses the first (the oldest Redis) and the last (Valkey)."""
+    if name == SERVERS[-1]:
+        return []
+    return [pytest.mark.long if name == SERVERS[0] else pytest.mark.extended]
+
+
 class Server:
     """A `StreamTransport`, with direct access to its keys through the client `raw`."""
 
@@ -36,7 +44,7 @@ class Server:
         self._url, self._protocol, self._decode = url, protocol, decode
         self.prefix = f"t{secrets.token_hex(4)}:"
         self.raw: Any = redis.Redis.from_url(url, protocol=2)
-        self._clients: list[redis.Redis] = []
+        self._clients: list[redis.Redis] = [self.raw]
         self.transport = self.another()
 
     def client(self) -> redis.Redis:
@@ -80,7 +88,7 @@ class Server:
     def close(self) -> None:
         for key in self.raw.scan_iter(match=f"{self.prefix}*", count=1000):
             self.raw.unlink(key)
-        for client in (self.raw, *self._clients):
+        for client in self._clients:
             client.close()
 
 
@@ -92,8 +100,7 @@ class Nodes(Server):
     def __init__(self, cluster: Cluster, protocol: int) -> None:
         self._cluster, self._transports = cluster, list[Any]()
         super().__init__(cluster.nodes[0].url.removesuffix("/0"), protocol, False)
-        self.raw.close()
-        self.raw = cluster.raw(protocol=2)
+        self.raw = cluster.shared_client
 
     def another(self, wait: Wait | None = None) -> Any:
         created = self.kind.from_url(

@@ -21,8 +21,7 @@ def clusters() -> Iterator[Callable[[str], Cluster]]:
         def cluster(name: str) -> Cluster:
             if name not in started:
                 started[name] = stack.enter_context(Cluster(replicas=False, program=redis_servers()[name]))
-                for client in started[name].clients:  # a busy machine must not look like a failed node
-                    client.config_set("cluster-node-timeout", 120_000)
+                started[name].set_node_timeout(120)  # a busy machine must not look like a failed node
             return started[name]
 
         yield cluster

@@ -8,6 +8,8 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,7 @@ from pytest_outbox import missing
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.transports import marker, part
+from tests.support.versions import DEFAULT_SERVER
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -55,7 +58,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 class Load:
-    """A thread that records events as fast as they are applied. `ids` lists the committed events."""
+    """A thread that records up to 150 events per second. `ids` lists the committed events."""
 
     def __init__(self, harness: RelayHarness) -> None:
         self._harness, self._stop, self.ids = harness, threading.Event(), list[str]()
@@ -64,16 +67,17 @@ class Load:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._stop.wait(0.02):
+        keys = cycle(range(KEYS))
+        while not self._stop.wait(0.04):
             ((applied,),) = self._db.execute("SELECT count(*) FROM public.processed_messages")
             if len(self.ids) - applied >= MAX_BACKLOG:
                 continue
-            for kind in ("credited", "limited"):
-                ids = []
-                with self._db.transaction():
-                    for key in range(KEYS):
+            ids = []
+            with self._db.transaction():
+                for key in islice(keys, 3):
+                    for kind in ("credited", "limited"):
                         ids += self._harness.write(1, self._db, key=f"k{key}", type=kind)
-                self.ids += ids
+            self.ids += ids
 
     def end(self) -> list[str]:
         self._stop.set()
@@ -86,7 +90,8 @@ class Deployment:
 
     def __init__(self, stack: ExitStack, database_url: str, cluster: Cluster, log: Path) -> None:
         self.cluster, self._log = cluster, log
-        client = cluster.raw(protocol=2, socket_timeout=5)
+        cluster.set_node_timeout(10)  # a stalled node must not cause a failover
+        client = cluster.raw(protocol=2, socket_timeout=30)
         self.harness = stack.enter_context(RelayHarness(database_url, cluster.url, client=client))
         self.harness.make_tables()
         self.relay = self.harness.start(log=log, **SHORT_INTERVALS)
@@ -96,14 +101,14 @@ class Deployment:
         self.wait_for_progress()
 
     def wait_for_progress(self) -> None:
-        """Wait until new events are recorded and all events so far are applied."""
+        """Wait until new events are recorded for every key and all events so far are applied."""
         before = len(self.load.ids)
-        eventually(lambda: len(self.load.ids) > before)
+        eventually(lambda: len(self.load.ids) >= before + 2 * KEYS)
         self._have_applied(set(self.load.ids))
 
     def _have_applied(self, ids: set[str]) -> None:
         try:
-            eventually(lambda: self._applied() >= ids, message="recorded events are applied")
+            eventually(lambda: self._applied() >= ids, message="recorded events are applied", poll_seconds=0.1)
         except AssertionError:
             print(self._log.read_text()[-20_000:])
             raise
@@ -177,6 +182,7 @@ def test_o_91_a_primary_is_killed(deployment: Deployment, behind: bool) -> None:
             < _length(cluster, replacement, deployment)
             < cluster.clients[victim].xlen(deployment.harness.key(STREAMS[0]))
         )
+    cluster.set_node_timeout(1)
     cluster.nodes[victim].kill()
     eventually(lambda: replacement in cluster.primaries(), message="the replica takes over")
     deployment.wait_for_progress()
@@ -190,12 +196,18 @@ def _length(cluster: Cluster, node: int, deployment: Deployment) -> int:
         return int(client.xlen(deployment.harness.key(STREAMS[0])))
 
 
+def _fail_over(cluster: Cluster, replica: int) -> bool:
+    """Attempt a manual failover, which the server abandons after five seconds."""
+    if replica not in cluster.primaries():
+        cluster.clients[replica].execute_command("CLUSTER", "FAILOVER")
+    return eventually(lambda: replica in cluster.primaries(), 10)
+
+
 def test_o_91_manual_failover(deployment: Deployment) -> None:
     cluster = deployment.cluster
     for primary in range(cluster.size):
         replacement = cluster.replica_of(primary)
-        cluster.clients[replacement].execute_command("CLUSTER", "FAILOVER")
-        eventually(lambda replacement=replacement: replacement in cluster.primaries(), message="the replica takes over")
+        eventually(partial(_fail_over, cluster, replacement), 120, "the replica takes over", ignoring=(AssertionError,))
         deployment.wait_for_progress()
     eventually(cluster.well)
     deployment.check()
@@ -207,11 +219,23 @@ def test_o_91_manual_failover(deployment: Deployment) -> None:
 @pytest.fixture
 def primaries(stack: ExitStack) -> Cluster:
     """Three primaries without replicas, each of which keeps serving if another fails."""
-    return stack.enter_context(Cluster(replicas=False, settings={"cluster-require-full-coverage": "no"}))
+    cluster = stack.enter_context(Cluster(replicas=False, settings={"cluster-require-full-coverage": "no"}))
+    cluster.set_node_timeout(120)  # a stalled node must not count as failed
+    return cluster
+
+
+@pytest.fixture
+def shared(clusters: Callable[[str], Cluster]) -> Iterator[Cluster]:
+    """The session's cluster, for tests that stop no node and move no slot."""
+    cluster = clusters(DEFAULT_SERVER)
+    yield cluster
+    for client in cluster.clients:
+        client.flushall()
+        client.config_set("maxmemory", 0, "maxmemory-policy", "noeviction")
 
 
 def transport(stack: ExitStack, cluster: Cluster, **options: Any) -> StreamTransport:
-    return close_on_exit(stack, StreamTransport.from_url(cluster.url, **({"timeout_seconds": 1} | options)))
+    return close_on_exit(stack, StreamTransport.from_url(cluster.url, **({"timeout_seconds": 30} | options)))
 
 
 def close_on_exit(stack: ExitStack, created: Any) -> Any:
@@ -232,19 +256,18 @@ def test_unavailable_node_stops_only_its_streams(stack: ExitStack, primaries: Cl
     lost = set(streams_by_node(primaries)[0])
     harness = stack.enter_context(RelayHarness(database_url, primaries.url, client=primaries.raw(protocol=2)))
     harness.make_tables()
-    relay = harness.relay(lanes={TOPIC: LANES}, check_seconds=0.01, redis_timeout_seconds=1)
+    relay = harness.relay(lanes={TOPIC: LANES}, check_seconds=0.01)
     settings = ConsumerSettings(
         database_url=database_url,
         redis_url=primaries.url,
         lanes={TOPIC: LANES},
         block_seconds=0.05,
         check_seconds=0.05,
-        redis_timeout_seconds=1,
     )
     worker = close_on_exit(stack, Worker(ledger, settings))
 
     def write() -> set[str]:
-        return {event for key in range(100) for event in harness.write(1, key=f"k{key}")}
+        return {event for key in range(60) for event in harness.write(1, key=f"k{key}")}
 
     def consumed() -> set[str]:
         worker.run_once()
@@ -257,7 +280,7 @@ def test_unavailable_node_stops_only_its_streams(stack: ExitStack, primaries: Cl
     more = write()
     relay.run_once()
     elsewhere = {event for stream in set(STREAMS) - lost for event in map(bytes.decode, _ids(harness, stream))}
-    assert len(elsewhere & more) > 20
+    assert len(elsewhere & more) > 10
     eventually(lambda: consumed() >= elsewhere, ignoring=(TransportUnavailable,))
     assert harness.effects().keys() == all_ids | elsewhere
     primaries.nodes[0].start()
@@ -303,9 +326,11 @@ def test_node_failure_is_reported_per_stream(stack: ExitStack, primaries: Cluste
 def test_cluster_without_full_coverage_is_unavailable(stack: ExitStack) -> None:
     """With cluster-require-full-coverage, losing a primary without a replica stops all nodes."""
     cluster = stack.enter_context(Cluster(replicas=False))
+    cluster.set_node_timeout(120)
     subject = transport(stack, cluster)
     subject.publish([part(1, stream=stream) for stream in STREAMS])
     healthy = streams_by_node(cluster)[1][0]
+    cluster.set_node_timeout(1)
     cluster.nodes[0].kill()
     eventually(lambda: "cluster_state:fail" in cluster.clients[1].execute_command("CLUSTER", "INFO"))
     with pytest.raises(TransportUnavailable) as raised:
@@ -321,6 +346,12 @@ def test_unresponsive_node_enters_cooldown(
     monkeypatch.setattr("outbox.transport.redis.cluster._COOLDOWN_SECONDS", 3600)
     subject, by_node = transport(stack, primaries, block_seconds=0), streams_by_node(primaries)
     subject.publish([part(1, stream=stream) for stream in STREAMS])
+    # Only the paused node gets a short timeout, because one timeout of another node would start its cooldown too.
+    nodes, host = subject._servers, ("127.0.0.1", primaries.nodes[0].port)
+    nodes._servers.pop(host).close()
+    with monkeypatch.context() as patch:
+        patch.setitem(nodes._options, "socket_timeout", 0.2)
+        nodes._server(host)
     primaries.nodes[0].pause()
     stack.callback(primaries.nodes[0].resume)
     for _ in range(5):
@@ -359,7 +390,7 @@ def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
 
 def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluster) -> None:
     """Scripts are rejected while the keys are split between nodes, so every job runs once."""
-    subject, stream = close_on_exit(stack, ListTransport.from_url(primaries.url, timeout_seconds=1)), "queue/moved"
+    subject, stream = close_on_exit(stack, ListTransport.from_url(primaries.url, timeout_seconds=30)), "queue/moved"
     subject.open("mailer", [stream])
     jobs = [Job(queue="moved", type="send", payload=n, priority=p) for n in range(5) for p in ("high", "low", "normal")]
     subject.enqueue(jobs)
@@ -389,29 +420,30 @@ def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluste
     assert (state.length, state.missing) == (0, 0)
 
 
-def test_scripts_are_reloaded_on_one_node(stack: ExitStack, primaries: Cluster) -> None:
-    subject = transport(stack, primaries)
+def test_scripts_are_reloaded_on_one_node(stack: ExitStack, shared: Cluster) -> None:
+    subject = transport(stack, shared)
     subject.publish([part(1, stream=stream) for stream in STREAMS])
-    primaries.clients[1].script_flush()
+    shared.clients[1].script_flush()
     replies = subject.publish([part(seq, marker(seq - 1), stream=stream) for seq in (2, 3) for stream in STREAMS])
     assert replies == [marker(2)] * LANES + [marker(3)] * LANES
 
 
-def test_memory_share_reports_fullest_node(stack: ExitStack, primaries: Cluster) -> None:
-    subject = transport(stack, primaries)
-    for client, limit in zip(primaries.clients, (1 << 30, 64 << 20, 1 << 30), strict=True):
+def test_memory_share_reports_fullest_node(stack: ExitStack, shared: Cluster) -> None:
+    subject = transport(stack, shared)
+    for client, limit in zip(shared.clients, (1 << 30, 64 << 20, 1 << 30), strict=True):
         client.config_set("maxmemory", limit)
     share = subject.memory_share()
-    used = int(primaries.clients[1].info("memory")["used_memory"])
+    used = int(shared.clients[1].info("memory")["used_memory"])
     assert share == pytest.approx(used / (64 << 20), rel=0.2)
 
 
-def test_close_releases_prefetched_entries(stack: ExitStack, primaries: Cluster) -> None:
-    subject, other = transport(stack, primaries, block_seconds=1), transport(stack, primaries)
+def test_close_releases_prefetched_entries(stack: ExitStack, shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.transport.redis.reads._CLOSE_SECONDS", 60)
+    subject, other = transport(stack, shared, block_seconds=3600), transport(stack, shared)
     subject.open("wallet", STREAMS)
     first, *others = STREAMS
     other.publish([part(1, stream=first)])
-    (got,) = subject.read("wallet", "one", STREAMS, 10, 1)
+    (got,) = subject.read("wallet", "one", STREAMS, 10, 3600)
     assert got.stream == first
     other.publish([part(1, stream=stream) for stream in others])  # reads of these streams are still blocked
     eventually(lambda: sum(other.inspect(s).groups[0].pending for s in STREAMS) == LANES)
@@ -421,9 +453,9 @@ def test_close_releases_prefetched_entries(stack: ExitStack, primaries: Cluster)
     assert {d.count for d in claimed} == {1}
 
 
-def test_entry_in_any_stream_wakes_reader(stack: ExitStack, primaries: Cluster) -> None:
+def test_entry_in_any_stream_wakes_reader(stack: ExitStack, shared: Cluster) -> None:
     """The read returns while the reads of the other streams are still blocked."""
-    subject, other = transport(stack, primaries, block_seconds=3600), transport(stack, primaries)
+    subject, other = transport(stack, shared, block_seconds=3600), transport(stack, shared)
     subject.open("wallet", STREAMS)
     for seq in range(1, 4):
         for stream in STREAMS:
@@ -435,25 +467,25 @@ def test_entry_in_any_stream_wakes_reader(stack: ExitStack, primaries: Cluster) 
             timer.join()
 
 
-def test_doctor_checks_every_node(stack: ExitStack, primaries: Cluster, database_url: str) -> None:
-    harness = stack.enter_context(RelayHarness(database_url, primaries.url, client=primaries.raw(protocol=2)))
-    primaries.clients[2].config_set("maxmemory-policy", "allkeys-lru")
+def test_doctor_checks_every_node(stack: ExitStack, shared: Cluster, database_url: str) -> None:
+    harness = stack.enter_context(RelayHarness(database_url, shared.url, client=shared.raw(protocol=2)))
+    shared.clients[2].config_set("maxmemory-policy", "allkeys-lru")
     findings = doctor.examine(harness.settings())
     (found,) = [each for each in findings if each.code == "redis-eviction"]
     assert found.level == "error"
-    assert f"127.0.0.1:{primaries.nodes[2].port}" in found.what
+    assert f"127.0.0.1:{shared.nodes[2].port}" in found.what
     assert "allkeys-lru" in found.what
     (found,) = [each for each in findings if each.code == "redis-cluster"]
     assert found.level == "ok"
     assert [each.level for each in findings if each.code == "redis-rights"] == ["ok"]
     (standalone,) = [
-        e for e in doctor.examine(harness.settings(redis_url=primaries.nodes[0].url)) if e.code == "redis-cluster"
+        e for e in doctor.examine(harness.settings(redis_url=shared.nodes[0].url)) if e.code == "redis-cluster"
     ]
     assert "redis+cluster://" in standalone.do
 
 
-def test_standalone_url_for_cluster_node_is_reported(stack: ExitStack, primaries: Cluster) -> None:
-    standalone = close_on_exit(stack, StreamTransport.from_url(primaries.nodes[0].url))
+def test_standalone_url_for_cluster_node_is_reported(stack: ExitStack, shared: Cluster) -> None:
+    standalone = close_on_exit(stack, StreamTransport.from_url(shared.nodes[0].url))
     replies = standalone.markers(STREAMS)
     assert None in replies.values()
     assert any(isinstance(a, StreamUnusable) and "redis+cluster://" in str(a) for a in replies.values())

@@ -26,6 +26,7 @@ from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.tls import certificates as certificates
 from tests.support.tls import tls_server as tls_server
+from tests.support.versions import each_server
 from tests.support.waiting import eventually
 
 
@@ -109,7 +110,7 @@ def test_tls(database_url: str, tls_server: Callable[[], str], certificates: Pat
         good.replace("127.0.0.1", "127.0.0.2"): "doesn't match|not valid for|IP address mismatch|refused",
     }.items():
         with (
-            closing(StreamTransport.from_url(url, timeout_seconds=2)) as transport,
+            closing(StreamTransport.from_url(url, timeout_seconds=30)) as transport,
             pytest.raises(TransportUnavailable, match=expected),
         ):
             transport.markers(["a"])
@@ -139,6 +140,7 @@ def assert_permissions_suffice(database_url: str, url: str, client: Any, lanes: 
             found for found in doctor.examine(harness.settings(lanes={TOPIC: lanes})) if found.code == "redis-rights"
         ]
         assert [found.level for found in permissions] == ["ok"], permissions
+        harness.make_tables()
         consumer = harness.start(
             "consumer",
             "run",
@@ -147,7 +149,6 @@ def assert_permissions_suffice(database_url: str, url: str, client: Any, lanes: 
             OUTBOX_LANES=f"{TOPIC}={lanes}",
             CONSUMER_BLOCK_SECONDS="0.2",
         )
-        harness.make_tables()
         eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
         consumer.terminate()
         assert consumer.wait(60) == 0
@@ -157,7 +158,7 @@ def assert_permissions_suffice(database_url: str, url: str, client: Any, lanes: 
         assert names == 0, "it may remove its own name"
 
 
-@pytest.mark.parametrize("name", sorted(redis_servers()))
+@pytest.mark.parametrize("name", each_server(others=pytest.mark.extended))  # test_acl.py covers every server
 def test_generated_permissions_suffice(name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey(name)
     client = redis.Redis.from_url(server.url)
@@ -168,6 +169,7 @@ def test_generated_permissions_suffice(name: str, database_url: str, own_valkey:
 @pytest.mark.long
 def test_generated_permissions_suffice_on_cluster(database_url: str) -> None:
     with Cluster(replicas=False) as cluster:
+        cluster.set_node_timeout(120)
         create_users(cluster.clients, TOPIC)
         assert_permissions_suffice(database_url, cluster.url, cluster.raw(protocol=2), 4)
 

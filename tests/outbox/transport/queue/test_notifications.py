@@ -31,6 +31,7 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         return wait(listener, seconds)
 
     monkeypatch.setattr("outbox.transport.queue.reader._POLL_SECONDS", HOUR)
+    monkeypatch.setattr("outbox.transport.redis.servers._SUBSCRIBE_SECONDS", 60)
     monkeypatch.setattr(Listener, "wait", signal_and_wait)
     return event
 
@@ -87,7 +88,7 @@ def test_o_27_o_44_read_returns_when_subscription_is_half_open(
         reader = ListTransport(client := redis.Redis.from_url(url, socket_timeout=3600), backend.prefix)
 
         with ThreadPoolExecutor(1) as pool:
-            reading = pool.submit(reader.read, GROUP, "one", [MAIL], 10, 20)
+            reading = pool.submit(reader.read, GROUP, "one", [MAIL], 10, 100)
             eventually(lambda: backend.blocked() == 1)
             backend.transport.enqueue([job()])
             reader.ack(GROUP, reading.result())
@@ -122,7 +123,7 @@ def test_generated_permissions_suffice(name: str, dedicated_backend: Callable[[s
     transport = backend.transport = ListTransport(redis.Redis.from_url(url), claim_seconds=0.01, kept=1)
     with ThreadPoolExecutor(1) as pool:
         transport.open(GROUP, [MAIL])
-        reading = pool.submit(transport.read, GROUP, "one", [MAIL], 1, 10)
+        reading = pool.submit(transport.read, GROUP, "one", [MAIL], 1, 100)
         eventually(lambda: backend.blocked() == 1)
         add(backend, job(), job(lifo="1"), job(run_at=datetime.now(UTC) + timedelta(hours=1)), job(priority="low"))
         held = reading.result()
@@ -167,7 +168,7 @@ def test_jobs_run_without_channel_permissions(
     quiet = ListTransport(client, backend.prefix)
     quiet.ack(GROUP, quiet.read(GROUP, "one", [MAIL], 10, 5), [COMPLETED])
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(quiet.read, GROUP, "one", [MAIL], 10, 20)
+        reading = pool.submit(quiet.read, GROUP, "one", [MAIL], 10, 100)
         quiet.enqueue([job()])
         assert len(reading.result()) == 1
     quiet.close()

@@ -30,6 +30,11 @@ from tests.support.transports import SERVERS, Queue, marker
 from tests.support.waiting import eventually
 
 
+def make_due(backend: Queue, job_ids: list[str]) -> None:
+    """Move the due times of delayed jobs into the past, in the given order."""
+    backend.raw.zadd(f"{backend.key(MAIL)}:delayed", {job_id: n for n, job_id in enumerate(job_ids, 1)}, xx=True)
+
+
 @pytest.mark.parametrize("name", SERVERS)
 def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(
     name: str, dedicated_backend: Callable[[str], Queue]
@@ -78,8 +83,7 @@ def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end
     """With jobs in every state, one key is deleted. All jobs finish after one relay check and republication."""
     transport = backend.transport
     jobs = [job(priority=p) for p in ("high", "normal", "low") for _ in range(4)]
-    later = timedelta(seconds=1 if end == "delayed" else 0.05)  # not due until the key is deleted
-    jobs += [job(run_at=datetime.now(UTC) + later) for _ in range(3)]
+    jobs += [job(run_at=datetime.now(UTC) + timedelta(hours=1)) for _ in range(3)]
     transport.open(GROUP, [MAIL])
     transport.publish([batch(jobs[:8]), batch(jobs[8:], 2, marker(1))])
     held = take(backend, 3)
@@ -90,6 +94,7 @@ def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end
     assert backend.raw.delete(key) == 1
 
     def work() -> list[Delivery]:
+        make_due(backend, ids(jobs[-3:]))
         try:
             found = [*take(backend), *transport.claim(GROUP, "one", MAIL, 60, 100).deliveries]
         except GroupLost:
@@ -166,15 +171,15 @@ def test_a_key_of_another_type_is_named_and_loses_no_job(backend: Queue, end: st
 
 
 def test_o_64_delayed_jobs_without_data_do_not_hold_up_good_ones(backend: Queue) -> None:
-    due = datetime.now(UTC) + timedelta(seconds=1)
+    due = datetime.now(UTC) + timedelta(hours=1)
     broken, good = [job(run_at=due) for _ in range(200)], [job(run_at=due) for _ in range(50)]
     add(backend, *broken, *good)
     backend.transport.publish([batch(good[:1])])
     for job_id in ids(broken):
         assert backend.raw.delete(f"{backend.key(MAIL)}:job:{job_id}") == 1
-    eventually(lambda: datetime.now(UTC) > due)
+    make_due(backend, ids([*broken, *good]))
     done: list[str] = []
-    for _ in range(6):  # polls; the server's clock may lag slightly at the first
+    for _ in range(6):
         found = take(backend, 10)
         backend.transport.ack(GROUP, found)
         done.extend(ids(found))

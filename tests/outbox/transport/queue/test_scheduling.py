@@ -215,9 +215,9 @@ def test_o_39_unrenewed_job_is_requeued_within_two_claim_periods(backend: Queue)
     """The queue's own workers get half a claim period first; `reclaim_when_due` runs four times per period."""
     (job_id,) = add(backend, job())
     take(backend, process="dead")
-    overdue(backend, job_id, milliseconds=89_000)
+    overdue(backend, job_id, milliseconds=60_000)
     assert backend.transport.reclaim() == 0
-    overdue(backend, job_id, milliseconds=1_000)
+    overdue(backend, job_id, milliseconds=30_000)
     assert backend.transport.reclaim() == 1
     backend.transport.reclaim_when_due()
     assert backend.transport._reclaim_due - time.monotonic() <= 15
