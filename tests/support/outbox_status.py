@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
+from typer.testing import CliRunner, Result
 
-from tests.support import forkserver
-from tests.support.paths import ROOT
+from outbox.cli import app
 from tests.support.relay_harness import RelayHarness, drain
 
 GROUP = "wallet"
 
 
-def command(harness: RelayHarness, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def command(harness: RelayHarness, *arguments: str, **environment: str) -> Result:
+    """Run an `outbox` command in this process."""
     server_urls = {
         "DATABASE_URL": harness.database_url,
         "REDIS_URL": harness.redis_url,
         "OUTBOX_KEY_PREFIX": harness.prefix,
     } | environment
-    return forkserver.run(
-        [sys.executable, "-m", "outbox", *arguments],
-        cwd=ROOT,
-        env=os.environ | server_urls,
-        capture_output=True,
-        text=True,
-    )
+    return CliRunner().invoke(app, arguments, env=server_urls)
 
 
 def publish_and_persist(harness: RelayHarness) -> None:

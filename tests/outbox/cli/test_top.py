@@ -6,7 +6,6 @@ import fcntl
 import os
 import pty
 import struct
-import subprocess
 import sys
 import termios
 from io import StringIO
@@ -16,6 +15,7 @@ from rich.console import Console
 
 from outbox.cli import top_screen as top
 from outbox.operations import rates
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -75,7 +75,7 @@ def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
     ours, its = pty.openpty()
     fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
     before = termios.tcgetattr(its)
-    process = subprocess.Popen(
+    process = Child(
         [sys.executable, "-m", "outbox", "top"],
         cwd=ROOT,
         stdin=its,

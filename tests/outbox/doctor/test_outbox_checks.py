@@ -96,7 +96,7 @@ def test_reports_a_missing_relay(harness: RelayHarness) -> None:
     assert finding_for(harness, "relay-missing").level == "ok"
     relay.close()
     harness.redis.delete(harness.key())
-    assert finding_for(harness, "relay-missing").level == "warning"
+    eventually(lambda: finding_for(harness, "relay-missing").level == "warning")  # its session ends asynchronously
 
 
 def test_reports_a_topic_without_consumers(harness: RelayHarness) -> None:

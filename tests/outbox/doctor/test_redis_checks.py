@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -16,6 +15,7 @@ import redis as redis_py
 from outbox import doctor
 from outbox.doctor import Finding, Limits, check_acl, examine
 from outbox.embedded import ValkeyServer
+from outbox.embedded.system import random_free_port
 from outbox.transport import Router, ServerFacts, StreamTransport
 from outbox.transport.stream.probes import PROBES, command_name
 from tests.support.outbox_findings import GROUP, finding_for, redis_client, redis_facts, single, with_code
@@ -113,8 +113,7 @@ def test_reports_replication_problems(own_valkey: Callable[..., ValkeyServer]) -
 
 
 def test_reports_cluster_mode_and_renamed_commands(own_valkey: Callable[..., ValkeyServer]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:  # the usual one, 10,000 above, may be taken
-        port = str(free.getsockname()[1])
+    port = str(random_free_port())  # the usual one, 10,000 above, may be taken
     server = own_valkey(settings={"cluster-enabled": "yes", "cluster-port": port, "rename-command": "XCLAIM XTAKE"})
     assert redis_finding(server, "redis-cluster").level == "warning"
     found = redis_finding(server, "redis-commands")

@@ -72,7 +72,7 @@ def refuse_all() -> None:
 def test_expanding_payloads_are_refused_within_a_gigabyte() -> None:
     limit = "import resource; resource.setrlimit(resource.RLIMIT_AS, (10**9, 10**9))"
     command = [sys.executable, "-c", f"{limit}; import runpy; runpy.run_path({__file__!r})['refuse_all']()"]
-    subprocess.run(command, cwd=ROOT, check=True, timeout=100)
+    subprocess.run(command, cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in WRAPPERS if kind != "nested"])

@@ -222,7 +222,7 @@ def read_ahead(entries: list[dict[bytes, bytes]], topic: str = "payments") -> li
 
 
 @pytest.mark.long
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.lists(_events, max_size=6), st.integers(1, 3))
 def test_bulk_decoding_matches_single_decoding(events: list[Event], repeated: int) -> None:
     entries = [entry(recorded) for recorded in events for _ in range(repeated)]

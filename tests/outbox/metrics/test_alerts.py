@@ -20,11 +20,11 @@ import pytest
 import yaml
 
 from outbox import Event, record
+from outbox.embedded.system import random_free_port
 from outbox.metrics import METRICS
 from pytest_outbox import missing
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
-from tests.support.probing import free_port
 from tests.support.waiting import eventually
 
 FOLDER = ROOT / "monitoring"
@@ -160,7 +160,7 @@ def terminating(process: subprocess.Popen[Any]) -> Iterator[None]:
 def test_prometheus_has_data_for_the_dashboard_queries(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
-    relay_port, consumer_port, port = free_port(), free_port(), free_port()
+    relay_port, consumer_port, port = random_free_port(), random_free_port(), random_free_port()
     program("prometheus")
     environment = os.environ | {
         "DATABASE_URL": database_url,
@@ -209,14 +209,17 @@ def test_prometheus_has_data_for_the_dashboard_queries(
             return empty <= EXPECTED_EMPTY
 
         # Target discovery takes about five seconds. A cheap query covers that wait.
-        eventually(lambda: prometheus.query("count(count_over_time(up[1m]) > 1) == 2"), ignoring=(OSError,))
+        eventually(
+            lambda: prometheus.query("count(count_over_time(up[1m]) > 1) == 2"), ignoring=(OSError,), poll_seconds=0.5
+        )
         try:
-            eventually(panels_have_data, 60, ignoring=(OSError,))
+            eventually(panels_have_data, 120, ignoring=(OSError,), poll_seconds=0.5)
         except AssertionError as error:
             error.add_note(f"no data for {empty - EXPECTED_EMPTY}")
             raise
-        eventually(lambda: prometheus.query("ALERTS{alertname='OutboxDeadLetters', consumer='shop'}"))
-        assert {sample["metric"]["alertname"] for sample in prometheus.query("ALERTS")} == {"OutboxDeadLetters"}
+        eventually(lambda: prometheus.query("ALERTS{alertname='OutboxDeadLetters', consumer='shop'}"), poll_seconds=0.2)
+        # A slow scrape makes other alerts pending until the next one.
+        eventually(lambda: not prometheus.query("ALERTS{alertname!='OutboxDeadLetters'}"), poll_seconds=0.2)
 
 
 #: The scenario has no failures, jobs, Redis memory limit or republished events.

@@ -21,12 +21,13 @@ from consumer.worker import Worker
 from consumer.worker.shared_state import allocate_states
 from outbox import Event, Job, operations, record
 from outbox.embedded import ValkeyServer
+from outbox.embedded.system import random_free_port
 from outbox.metrics import Metrics, gauges
 from outbox.postgres import connections
 from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
-from tests.support.probing import free_port, http_request
+from tests.support.probing import http_request
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually, fault_seconds
 
@@ -232,7 +233,7 @@ def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkey
 @pytest.mark.parametrize("side", ["relay", "consumer"])
 def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
     harness.make_tables()
-    port = free_port()
+    port = random_free_port()
     command = ("outbox", "relay") if side == "relay" else (*harness.consumer, "--threads", "2")
     harness.start(*command, **{f"{'OUTBOX' if side == 'relay' else 'CONSUMER'}_HTTP_PORT": str(port)})
     if side == "consumer":

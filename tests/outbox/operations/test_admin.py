@@ -15,7 +15,6 @@ from tests.support.outbox_status import GROUP, command, publish_and_persist
 from tests.support.relay_harness import TOPIC, RelayHarness
 
 
-@pytest.mark.long
 def test_missing_group_is_reported_until_dropped(harness: RelayHarness) -> None:
     transport = harness.transport()
     for name in (GROUP, "dead"):
@@ -26,22 +25,21 @@ def test_missing_group_is_reported_until_dropped(harness: RelayHarness) -> None:
     harness.redis.xgroup_destroy(harness.key(), "dead")
     publish_and_persist(harness)
     shown = command(harness, "status")
-    assert shown.returncode == 0, shown.stderr
+    assert shown.exit_code == 0, shown.stderr
     assert re.search(r"group dead: 5 not acknowledged \(oldest .*\), \? undelivered", shown.stdout)
     assert "NOT IN REDIS" in shown.stdout
     asked = command(harness, "drop-group", "dead")
-    assert asked.returncode != 0, "confirmation is required"
+    assert asked.exit_code != 0, "confirmation is required"
     dropped = command(harness, "drop-group", "dead", "--yes")
-    assert dropped.returncode == 0
+    assert dropped.exit_code == 0
     assert re.search(f"dead.*{TOPIC}", dropped.stdout)
     figures = json.loads(command(harness, "status", "--json").stdout)
     assert [group["name"] for group in figures["streams"][0]["groups"]] == [GROUP]
-    assert command(harness, "drop-group", "dead", "--yes").returncode == 1
+    assert command(harness, "drop-group", "dead", "--yes").exit_code == 1
     with pytest.raises(SettingsError, match="'dead'"):
         drop_group(harness.settings(), "dead")
 
 
-@pytest.mark.long
 def test_drops_a_group_that_exists_only_in_redis(harness: RelayHarness) -> None:
     """A new group, or one with an invalid name, is not persisted but still blocks trimming."""
     harness.write(5)
@@ -63,12 +61,12 @@ def test_dropping_an_active_group_requires_force(harness: RelayHarness) -> None:
     with pytest.raises(SettingsError, match="'wallet'.*accounts.*--force"):
         drop_group(harness.settings(), GROUP)
     refused = command(harness, "drop-group", GROUP, "--yes")
-    assert (refused.returncode, refused.stdout) == (1, "")
+    assert (refused.exit_code, refused.stdout) == (1, "")
     harness.db.execute("DELETE FROM public.outbox_stream")  # as retention does where a topic is idle
     with pytest.raises(SettingsError, match="--force"):
         drop_group(harness.settings(), GROUP)
     assert [group.name for group in transport.inspect(TOPIC).groups] == [GROUP]
-    assert command(harness, "drop-group", GROUP, "--yes", "--force").returncode == 0
+    assert command(harness, "drop-group", GROUP, "--yes", "--force").exit_code == 0
     assert transport.inspect(TOPIC).groups == []
 
 

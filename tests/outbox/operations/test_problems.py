@@ -103,8 +103,8 @@ def age_batches(harness: RelayHarness) -> None:
     [
         (False, False),
         (True, True),
-        pytest.param(True, False, marks=pytest.mark.long),
-        pytest.param(False, True, marks=pytest.mark.long),
+        pytest.param(True, False, marks=pytest.mark.extended),
+        pytest.param(False, True, marks=pytest.mark.extended),
     ],
 )
 def test_failing_consumer_comes_first_everywhere(

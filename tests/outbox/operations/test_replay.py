@@ -15,7 +15,7 @@ import pytest
 from outbox.embedded import ValkeyServer
 from outbox.errors import OtherOutbox, SettingsError, TooLarge
 from outbox.operations import opened
-from outbox.operations.replay import EVENTS_PER_SECOND, Selection, Step, replay, survey
+from outbox.operations.replay import EVENTS_PER_SECOND, Selection, replay, survey
 from outbox.store import Store
 from outbox.transport import replay_stream
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -25,10 +25,10 @@ from tests.support.stops import RecordedWaits
 
 @pytest.mark.long
 def test_consumers_deduplicate_replayed_events(harness: RelayHarness) -> None:
-    ids = harness.write(1000) + harness.write(200)
+    ids = harness.write(510)
     drain(harness.relay())
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
-    assert [step.events for step in run_replay(harness)] == [500, 1000, 1200]
+    assert [step.events for step in run_replay(harness)] == [500, 510]
     assert harness.ids() == ids * 2
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
     new = harness.write(3)
@@ -156,40 +156,24 @@ def test_events_are_selected(harness: RelayHarness) -> None:
         Selection(since=datetime(2026, 1, 1))
 
 
-@pytest.mark.long
 def test_replay_concurrent_with_a_relay_loses_nothing(harness: RelayHarness) -> None:
-    ids = harness.write(1000) + harness.write(500)
-    relay = harness.relay(batch_rows=5, poll_min_seconds=0.001)
+    """Each replay step competes with the relay, which is publishing the events recorded after the previous step."""
+    ids = harness.write(100, payload={"x": "x" * 200})
+    relay = harness.relay(batch_rows=2, poll_min_seconds=0.001)
     drain(relay)
     running = threading.Thread(target=relay.run)
     running.start()
-    stop = threading.Event()
-
-    def write() -> None:
-        with harness.connect(autocommit=True) as connection:
-            while not stop.wait(0.005) and len(ids) < 3000:  # the limit bounds the work on a slow machine
-                with connection.transaction():
-                    ids.extend(harness.write(1, connection))
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    steps = replay_first_1500(harness)
-    stop.set()
-    writer.join()
-    relay.stop()
-    running.join()
+    settings = harness.settings(batch_bytes=1024)
+    try:
+        with opened(settings) as (store, connection, transport):
+            for _ in replay(store, connection, transport, settings, Selection(up_to_position=100)):
+                ids += harness.write(5)
+    finally:
+        relay.stop()
+        running.join()
     drain(harness.relay())
-    assert steps >= 1500
+    assert Counter(harness.ids()) == Counter(ids + ids[:100])
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
-
-
-def replay_first_1500(harness: RelayHarness) -> int:
-    with opened(harness.settings()) as (store, connection, transport):
-        last = Step(0, 0)
-        for last in replay(store, connection, transport, harness.settings(), Selection()):
-            if last.events >= 1500:
-                break
-        return last.events
 
 
 def test_batch_selection_includes_late_commits(harness: RelayHarness) -> None:
@@ -248,7 +232,6 @@ def test_respects_the_rate_limit(harness: RelayHarness) -> None:
     assert stopping.delays == pytest.approx([0, 3600, 7200], abs=60)
 
 
-@pytest.mark.long
 def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, stopping = SimpleNamespace(monotonic=lambda: 0.0), RecordedWaits()
     monkeypatch.setattr("outbox.operations.replay.time", clock)

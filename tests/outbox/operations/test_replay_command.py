@@ -6,16 +6,19 @@ import os
 import pty
 import re
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
 
+from outbox.embedded import ValkeyServer
+from outbox.errors import SettingsError
+from outbox.operations.replay import check_consumer
 from outbox.transport import replay_stream
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import command, server_urls, start_process
-from tests.support.waiting import eventually
 
 
 def test_unusable_stream_fails_with_a_resume_command(harness: RelayHarness) -> None:
@@ -51,7 +54,7 @@ def test_command_previews_and_requires_confirmation(harness: RelayHarness) -> No
     for option, value, rule in (
         ("--since", "yesterday", "--since: "),
         ("--batch", "1-2-3", "--batch: "),
-        *(("--group", name, "consumer name: must match") for name in ("", 'x"; DROP', "a:b", "{a}")),
+        ("--group", "", "consumer name: "),
         ("--batch", "1-99", "batches: "),
     ):
         wrong = command(harness, option, value)
@@ -60,20 +63,28 @@ def test_command_previews_and_requires_confirmation(harness: RelayHarness) -> No
         )
 
 
-@pytest.mark.long
-def test_excludes_events_recorded_during_the_replay(harness: RelayHarness) -> None:
+@pytest.mark.parametrize("name", ['x"; DROP', "a:b", "{a}"])
+def test_invalid_consumer_name_is_rejected(name: str) -> None:
+    with pytest.raises(SettingsError, match="consumer name"):
+        check_consumer(name)
+
+
+def test_excludes_events_recorded_during_the_replay(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     """They were not confirmed, and busy producers would keep the replay from finishing."""
-    ids = harness.write(300)
-    drain(harness.relay())
-    process = start_process(harness, "--group", "x", "--rate", "200")
-    side = replay_stream(TOPIC, "x")
-    eventually(lambda: harness.length(side) > 0)
-    harness.write(300)
-    output, _ = process.communicate(timeout=30)
-    assert output.splitlines()[-1] == "300 events republished"
-    assert harness.ids(side) == ids
-    fast = command(harness, "--rate", "inf", "--group", "y", "--yes")
-    assert (fast.returncode, harness.length(replay_stream(TOPIC, "y"))) == (0, 600), fast.stderr
+    with RelayHarness(database_url, own_valkey().url) as harness:
+        ids = harness.write(30)
+        drain(harness.relay())
+        harness.redis.config_set("maxmemory", 1)  # pauses the replay before its first step
+        process = start_process(harness, "--group", "x")
+        assert process.stderr
+        assert any("OUTBOX_MAX_MEMORY_SHARE" in line for line in process.stderr)
+        harness.write(30)
+        harness.redis.config_set("maxmemory", 0)
+        output, _ = process.communicate(timeout=60)
+        assert output.splitlines()[-1] == "30 events republished"
+        assert harness.ids(replay_stream(TOPIC, "x")) == ids
+        fast = command(harness, "--rate", "inf", "--group", "y", "--yes")
+        assert (fast.returncode, harness.length(replay_stream(TOPIC, "y"))) == (0, 60), fast.stderr
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import re
@@ -10,9 +11,9 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from outbox.errors import TransportError
 from outbox.operations import opened
 from outbox.operations.replay import Selection, Step, replay
 from outbox.transport import Marker, Part, StreamTransport, replay_stream
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import command, run_replay, server_urls, start_process
@@ -73,7 +75,7 @@ def actions(caplog: pytest.LogCaptureFixture, action: str) -> list[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("consumer", [pytest.param(None, marks=pytest.mark.long), "ledger"])
+@pytest.mark.parametrize("consumer", [None, "ledger"])
 def test_pauses_at_the_stream_length_limit_and_resumes(
     harness: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -86,8 +88,9 @@ def test_pauses_at_the_stream_length_limit_and_resumes(
     start = harness.length(stream)
     with ReplayThread(harness, consumer, max_stream_length=60) as running:
         eventually(lambda: actions(caplog, "replay_waits"))
-        output = f"replay paused: stream {stream} has more than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries"
-        assert actions(caplog, "replay_waits") == [output]
+        (logged,) = actions(caplog, "replay_waits")
+        assert f"{stream} " in logged
+        assert "OUTBOX_MAX_STREAM_LENGTH" in logged
         held = harness.length(stream)
         assert 60 < held <= 60 + 12
         polls = running.stopping.calls
@@ -112,105 +115,104 @@ def test_pauses_on_low_memory_and_can_be_stopped(
         harness.redis.config_set("maxmemory", used)
         with ReplayThread(harness, "x") as running:
             eventually(lambda: actions(caplog, "replay_waits"))
-        output = "replay paused: Redis memory usage exceeds OUTBOX_MAX_MEMORY_SHARE"
-        assert (actions(caplog, "replay_waits"), running.steps) == ([output], [])
+        (logged,) = actions(caplog, "replay_waits")
+        assert ("OUTBOX_MAX_MEMORY_SHARE" in logged, running.steps) == (True, [])
+
         with ReplayThread(harness, "x") as running:
             eventually(lambda: len(actions(caplog, "replay_waits")) == 2)
             assert harness.length(replay_stream(TOPIC, "x")) == 0
             harness.redis.config_set("maxmemory", used * 100)
-            running.join(30)
+            running.join(60)
         assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
     harness: RelayHarness, number: signal.Signals
 ) -> None:
-    ids = harness.write(500) + harness.write(1, topic="other")
+    ids = harness.write(20) + harness.write(1, topic="other")
     drain(harness.relay())
     until = "2100-01-01 00:00+00:00"
-    process = start_process(harness, "--topic", TOPIC, "--until", until, "--group", "x", "--rate", "100")
+    process = start_process(harness, "--topic", TOPIC, "--until", until, "--group", "x", "--rate", "0.001")
     side = replay_stream(TOPIC, "x")
-    eventually(lambda: harness.length(side) >= 100)
+    eventually(lambda: harness.length(side))  # the second event is due in 1,000 seconds
     process.send_signal(number)
-    _, output = process.communicate(timeout=30)
+    _, output = process.communicate(timeout=60)
     assert process.returncode == 1
-    found = re.search(r"^stopped after (\d+) events; resume with: (.*)$", output, re.MULTILINE)
+    found = re.search(r"^stopped after (\d+) events?; resume with: (.*)$", output, re.MULTILINE)
     assert found, output
-    done = int(found[1])
-    assert found[2] == f"outbox replay --topic {TOPIC} --until '{until}' --group x --rate 100.0 --after {done} --yes"
-    assert harness.length(side) == done < 500
+    assert harness.length(side) == int(found[1]) == 1
+    assert found[2] == f"outbox replay --topic {TOPIC} --until '{until}' --group x --rate 0.001 --after 1 --yes"
     words = shlex.split(found[2])
     rest = command(harness, *words[2:], "--rate", "0")
-    assert (rest.returncode, rest.stdout.splitlines()[-1]) == (0, f"{500 - done} events republished"), rest.stderr
-    assert harness.ids(side) == ids[:500]
+    assert (rest.returncode, rest.stdout.splitlines()[-1]) == (0, "19 events republished"), rest.stderr
+    assert harness.ids(side) == ids[:20]
 
 
+#: Replays at most 20 steps, so that events remain however late it is killed.
 KILLED = """
-import sys
+import itertools, signal, sys
 from outbox.operations import opened
 from outbox.operations.replay import Selection, replay
 from outbox.settings import RelaySettings
 settings = RelaySettings(batch_bytes=1024)
 with opened(settings) as (store, connection, transport):
     selection = Selection(after_position=int(sys.argv[1]))
-    for step in replay(store, connection, transport, settings, selection, consumer="x", events_per_second=None):
+    steps = replay(store, connection, transport, settings, selection, consumer="x", events_per_second=None)
+    for step in itertools.islice(steps, 20):
         print(step.position, flush=True)
+signal.pause()
 """
 
 
-@pytest.mark.long
-def test_resuming_after_a_kill_omits_nothing(harness: RelayHarness) -> None:
+def test_resuming_after_a_kill_omits_nothing(harness: RelayHarness, tmp_path: Path) -> None:
     ids = harness.write(400, payload={"x": "x" * 200})
     drain(harness.relay())
-    after, kills = 0, 0
-    while True:
-        process = subprocess.Popen(
-            [sys.executable, "-c", KILLED, str(after)],
-            cwd=ROOT,
-            env=os.environ | server_urls(harness),
-            text=True,
+    (tmp_path / "killed.py").write_text(KILLED)
+    after, side = 0, replay_stream(TOPIC, "x")
+    for _ in range(3):
+        process = Child(
+            [sys.executable, "-m", "killed", str(after)],
+            cwd=tmp_path,
+            env=os.environ | server_urls(harness) | {"PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
         )
+        harness.processes.append(process)
         assert process.stdout
-        for _ in range(random.randint(15, 35)):
-            if line := process.stdout.readline():
-                after = int(line)
+        for _ in range(random.randint(5, 15)):
+            after = int(process.stdout.readline())
         process.kill()
-        rest = process.stdout.read().split()
-        if process.wait() == 0:
-            break
-        kills += 1
-        after = int(rest[0]) if rest else after  # the step in progress may not have been reported
-    assert kills >= 2
-    replayed = harness.ids(replay_stream(TOPIC, "x"))
-    assert sorted(set(replayed), key=replayed.index) == ids
+        process.communicate()
+    assert ids[-1] not in harness.ids(side)
+    run_replay(harness, "x", after_position=after)
+    assert list(dict.fromkeys(harness.ids(side))) == ids
 
 
-@pytest.mark.long
-def test_resumes_after_a_redis_restart(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
-    """Redis restarts without data loss. Duplicates are detected by ID."""
+def test_resumes_after_a_redis_restart(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Redis restarts without data loss. The outage and the recovery are each logged once."""
+    caplog.set_level(logging.DEBUG, "outbox.replay")
     server = own_valkey(settings={"appendonly": "yes", "appendfsync": "always"})
+
+    class RestartAfterThreeAttempts(ShortWaits):
+        def wait(self, seconds: float) -> bool:
+            if len(actions(caplog, "replay_waits")) == 3:
+                server.start()
+            return super().wait(seconds)
+
     with RelayHarness(database_url, server.url) as harness:
-        ids = harness.write(1000)
+        ids = harness.write(30, payload={"x": "x" * 200})
         drain(harness.relay())
-        harness.consume()
-        harness.db.execute("TRUNCATE public.effects, public.processed_messages")
-        process = start_process(harness, "--group", "ledger", "--rate", "500", OUTBOX_BACKOFF_MAX_SECONDS="0.2")
-        side = replay_stream(TOPIC, "ledger")
-        eventually(lambda: harness.length(side) >= 500)
-        server.kill()
-        time.sleep(1)
-        server.start()
-        output, message = process.communicate(timeout=60)
-        assert (process.returncode, output.splitlines()[-1]) == (0, "1,000 events republished"), message
-        assert len([line for line in message.splitlines() if line.startswith("replay ")]) == 2, (
-            "outage and recovery are each logged once"
-        )
-        replayed = harness.ids(side)
-        assert sorted(set(replayed), key=replayed.index) == ids
-        assert len(replayed) <= 1500
-        assert harness.consume() == Counter(dict.fromkeys(ids, 1))
+        settings, stopping = harness.settings(batch_bytes=1024), RestartAfterThreeAttempts()
+        with opened(settings) as (store, connection, transport):
+            steps = replay(store, connection, transport, settings, Selection(), consumer="x", stopping=stopping)
+            assert next(steps).events < 30
+            server.kill()
+            assert [step.events for step in steps][-1] == 30
+        logged = [each for each in caplog.records if each.name == "outbox.replay" and each.levelno > logging.DEBUG]
+        assert [vars(each)["action"] for each in logged] == ["replay_waits", "replay_goes_on"]
+        assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
 @pytest.mark.parametrize(("consumer", "repaired"), [(None, False), (None, True), ("ledger", False)])

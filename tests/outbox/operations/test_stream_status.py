@@ -6,7 +6,8 @@ import os
 import re
 import subprocess
 import sys
-import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import pytest
 
 from outbox.operations import opened, status
 from outbox.operations.replay import Selection, replay
-from outbox.transport import StreamState, StreamTransport, replay_stream
+from outbox.transport import StreamTransport, replay_stream
 from tests.support.outbox_status import GROUP, command, publish_and_persist
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -68,7 +69,7 @@ def test_status_without_redis_reports_postgresql_data(harness: RelayHarness) -> 
     assert (stream.published_batch, stream.unpublished) == (None, None), "unknown is distinct from zero"
     assert [(group.name, group.unacknowledged, group.there) for group in stream.groups] == [(GROUP, 25, None)]
     shown = command(harness, "status", REDIS_URL="redis://127.0.0.1:1/0")
-    assert shown.returncode == 0, shown.stderr
+    assert shown.exit_code == 0, shown.stderr
     assert shown.stdout.startswith("FAIL  redis-unavailable")
     assert f"stream {TOPIC}  batch ? of 3" in shown.stdout
     assert re.search(
@@ -184,19 +185,22 @@ def test_status_of_lost_and_unusable_streams(harness: RelayHarness) -> None:
 
 
 def test_status_timeout_applies_per_request(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The timeout covers one PostgreSQL request, not the whole operation."""
-    for n in range(5):
-        harness.write(1, topic=f"topic{n}")
+    """The PostgreSQL timeout is not running while status waits for Redis."""
+    harness.write()
     drain(harness.relay())
-    inspect = StreamTransport.inspect
+    steps, look = list[str](), StreamTransport.look
 
-    def slow(*arguments: Any, **options: Any) -> StreamState:
-        time.sleep(0.25)  # simulates a slow response
-        return inspect(*arguments, **options)
+    @contextmanager
+    def response_timeout(*_: object) -> Iterator[None]:
+        steps.append("start")
+        yield
+        steps.append("stop")
 
-    monkeypatch.setattr(StreamTransport, "inspect", slow)
-    monkeypatch.setattr("outbox.operations.stream_status.DATABASE_TIMEOUT_SECONDS", 1.0)
-    assert [stream.unpublished for stream in status(harness.settings()).streams] == [0] * 5
+    monkeypatch.setattr("outbox.postgres.connections.response_timeout", response_timeout)
+    monkeypatch.setattr(StreamTransport, "look", lambda *arguments: steps.append("redis") or look(*arguments))
+    assert [stream.unpublished for stream in status(harness.settings()).streams] == [0]
+    assert {"start", "redis"} <= set(steps)
+    assert set(" ".join(steps).replace("start stop", "").split()) == {"redis"}
 
 
 @pytest.mark.long

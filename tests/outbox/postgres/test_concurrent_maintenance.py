@@ -35,7 +35,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 
 @pytest.mark.long
 def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
-    """Run for ten seconds instead of five minutes, at 50 events per second.
+    """Run eight short rounds instead of five minutes of one-second rounds, with 50 events each.
 
     Continuous cleanup without retention maximizes contention. Brief waits are expected, so only long ones count.
     """
@@ -68,18 +68,20 @@ def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness
             run(lambda: _clean(harness, stop))
         eventually(lambda: harness.one("SELECT count(*) FROM public.outbox_batch") > 0)
         before = harness.one(_DEADLOCKS)
-        samples, until, due = [], time.monotonic() + fault_seconds(10, 300), time.monotonic()
-        while time.monotonic() < until:
-            samples.append(harness.one(_SAMPLES))
-            if time.monotonic() >= due:
-                due += 1
-                harness.write(50)
-                harness.fill(1000)  # one more partition
-            time.sleep(0.05)
+        rounds, congested = int(fault_seconds(8, 300)), 0
+        for _ in range(rounds):
+            harness.write(50)
+            harness.fill(1000)  # one more partition
+            samples = []
+            for _ in range(10):
+                samples.append(harness.one(_SAMPLES))
+                time.sleep(fault_seconds(0.04, 0.1))
+            assert max(sessions for _, sessions in samples) <= 11 + len(threads)
+            congested += any(waiting > 2 for waiting, _ in samples)
+            eventually(lambda: harness.one(_SAMPLES)[0] <= 2)
         assert failures == []
-        # A busy machine can spike one sample; a lock queue persists.
-        assert sum(waiting > 2 for waiting, _ in samples) <= len(samples) / 20
-        assert max(sessions for _, sessions in samples) <= 11 + len(threads)
+        # A stalled lock holder congests one round, however long it stalls. A lock queue recurs.
+        assert congested <= max(2, rounds / 20)
         eventually(lambda: set(harness.outbox()) <= set(harness.ids()))
     flush_statistics(harness.db)
     assert harness.one(_DEADLOCKS) == before
@@ -102,7 +104,7 @@ def _clean(harness: RelayHarness, stop: Stop) -> None:
             before = ledger.retention.needed_since(connection, 0)
             ledger.partitions.drop_expired(connection, before)
             ledger.cleanup.delete_expired(connection, before, 1000)
-            time.sleep(0.01)
+            time.sleep(0.03)
 
 
 def test_sampling_detects_a_blocked_session(harness: RelayHarness) -> None:

@@ -168,22 +168,22 @@ def test_failed_partition_creation_does_not_stop_processing(
     assert Store().partitions.create(harness.db, 1000, 1) == 2
 
 
-@pytest.mark.long
 def test_attach_timeouts_back_off(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Simulates a large default partition, whose scan blocks writers."""
     harness.db.execute("""
-        CREATE SEQUENCE public.attempts;
         CREATE FUNCTION public.slowly() RETURNS trigger LANGUAGE plpgsql
-                AS $$ BEGIN PERFORM nextval('public.attempts'), pg_sleep(5); RETURN NULL; END $$;
+                AS $$ BEGIN PERFORM pg_sleep(3600); RETURN NULL; END $$;
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
+    monkeypatch.setattr("outbox.postgres.partitioned_table._STATEMENT_TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr("outbox.postgres.partitions.time", SimpleNamespace(monotonic=lambda: 0.0))
-    store = Store()
+    store, attempts, add = Store(), list[object](), PartitionedTable.add
+    monkeypatch.setattr(PartitionedTable, "add", lambda *arguments: attempts.append(arguments) or add(*arguments))
     for _ in range(3):
         assert store.partitions.create(harness.db, 1000, 3) == 0
-    assert harness.db.execute("SELECT currval('public.attempts')").fetchone() == (1,)
+    assert len(attempts) == 1
     pauses = []
     for _ in range(2):
         store.partitions._partitions._due = 0.0
@@ -356,7 +356,6 @@ def test_maintenance_is_skipped_while_another_process_holds_the_lock(
 
 
 @pytest.mark.parametrize("at", ["_owner", "present"], ids=["making one", "dropping one"])
-@pytest.mark.long
 def test_writers_do_not_wait_for_a_process_that_freezes(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
@@ -371,14 +370,20 @@ def test_writers_do_not_wait_for_a_process_that_freezes(
         return original(self, connection)
 
     original = getattr(PartitionedTable, at)
-    with psycopg.connect(harness.database_url, autocommit=True) as connection:
-        if at == "present":
-            partitions.create(connection, 0, 1000, 1000, 0)
-        monkeypatch.setattr(PartitionedTable, at, freeze)
-        with pytest.raises(psycopg.OperationalError):
-            partitions.create(connection, 0, 1000, 1000, 0) if at == "_owner" else partitions.drop_oldest(
-                connection, bool
-            )
-    assert frozen
+    if at == "present":
+        partitions.create(harness.db, 0, 1000, 1000, 0)
+
+    def maintain() -> object:
+        with psycopg.connect(harness.database_url, autocommit=True) as connection:
+            if at == "_owner":
+                return partitions.create(connection, 0, 1000, 1000, 0)
+            return partitions.drop_oldest(connection, bool)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PartitionedTable, at, freeze)
+        patch.setattr("outbox.postgres.partitioned_table._IDLE_TIMEOUT_SECONDS", 0.3)
+        while not frozen:  # on a busy machine, the session may be terminated before it takes the lock
+            with pytest.raises(psycopg.OperationalError):
+                maintain()
     drain(harness.relay())
     assert harness.ids() == harness.outbox()

@@ -60,7 +60,6 @@ def test_catch_up_updates_the_heartbeat(harness: RelayHarness, monkeypatch: pyte
     drain(relay)
     harness.redis.delete(harness.key())
     relay._context.marker_check.trigger()
-    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 60)
     monkeypatch.setattr(relay._context.heartbeat, "record_progress", lambda: steps.append(harness.length()))
     assert relay.run_once() == Counts(repaired=5)
     assert steps == [1, 2, 3, 4, 5]

@@ -210,18 +210,17 @@ def test_stream_of_another_outbox_is_untouched_until_new_epoch(
         assert first._failures.codes == {"accounts": "OtherOutbox"}
 
 
-@pytest.mark.long
 def test_frozen_adoption_does_not_block_other_relays(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """PostgreSQL terminates the session that holds the lock, and the resulting error is retryable."""
 
     def freeze(connection: Connection, _schema: str) -> bool:
         here = "SELECT FROM pg_stat_activity WHERE pid = %s"
-        assert harness.db.execute(here, (connection.info.backend_pid,)).fetchall()
         eventually(lambda: not harness.db.execute(here, (connection.info.backend_pid,)).fetchall())
         return bool(connection.execute("SELECT true").fetchone())
 
     with monkeypatch.context() as patch, psycopg.connect(harness.database_url, autocommit=True) as connection:
         patch.setattr(moves, "locate", freeze)
+        patch.setattr(moves, "_IDLE_TIMEOUT_SECONDS", 0.2)
         with pytest.raises(psycopg.Error) as ended:
             moves.adopt(connection, "public", None)
     assert is_retryable(ended.value)

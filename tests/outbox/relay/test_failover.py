@@ -96,9 +96,9 @@ def test_a_failover_under_load(failover: FailoverSetup) -> None:
 
     def produce(number: int) -> None:
         versions = count(1)
-        while not stop.is_set():
+        while not stop.wait(0.02):
             with suppress(psycopg.OperationalError), psycopg.connect(address) as connection:
-                while not stop.wait(0.01):  # relays with small batches have to keep up
+                while not stop.wait(0.04):  # 250 events per second in all
                     with connection.transaction():
                         record(
                             connection,
@@ -117,11 +117,12 @@ def test_a_failover_under_load(failover: FailoverSetup) -> None:
     writers = [threading.Thread(target=produce, args=(number,)) for number in range(1, 5)]
     environment = {"DATABASE_URL": address, "OUTBOX_BATCH_ROWS": "20"}
     relays = [old.start(**environment) for _ in range(2)]
+    standby = failover.standby()
+    eventually(lambda: old.relays_connected() == 2)  # the writers start last, so that slow steps add no events
     try:
         for writer in writers:
             writer.start()
-        standby = failover.standby()
-        eventually(lambda: old.length() > 200)
+        eventually(lambda: old.length() > 100)
         hold_back(failover.primary, standby)
         lost = old.write()
         eventually(lambda: set(lost) <= set(old.ids()))
@@ -130,7 +131,7 @@ def test_a_failover_under_load(failover: FailoverSetup) -> None:
         promote(standby)
         new = failover.redirect(standby)
         survived = new.outbox()
-        eventually(lambda: len(new.outbox()) > len(survived) + 200, ignoring=(psycopg.OperationalError,))
+        eventually(lambda: len(new.outbox()) > len(survived) + 100, ignoring=(psycopg.OperationalError,))
     finally:
         stop.set()
         for writer in writers:

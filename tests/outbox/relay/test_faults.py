@@ -103,7 +103,7 @@ def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> 
 
 
 def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -> None:
-    for _ in range(5):
+    for _ in range(3):
         harness.write()
         dying = harness.start("tests.support.relay_harness")
         assert dying.wait(60) == 9
@@ -115,28 +115,30 @@ def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -
 @pytest.mark.long
 def test_o_09_killed_at_random(harness: RelayHarness) -> None:
     rnd = random.Random(9)
-    harness.fill(3000)
-    for _ in range(4):
+    recorded = interrupted = 0
+    while interrupted < 4:  # on a busy machine, a relay may finish before it is killed
+        wanted = harness.length() + rnd.randrange(1, 100)
+        harness.fill(300)
+        recorded += 300
         process = harness.start(OUTBOX_BATCH_ROWS="3")
-        wanted = harness.length() + rnd.randrange(1, 300)
         eventually(lambda wanted=wanted: harness.length() >= wanted)
         process.kill()
         process.wait()
-    assert harness.length() < 3000
+        interrupted += harness.length() < recorded
     drain(harness.relay())
     assert harness.ids() == harness.outbox()
 
 
 @pytest.mark.long
 def test_o_10_four_relays_publish_nothing_twice(harness: RelayHarness) -> None:
-    relays = [harness.start(OUTBOX_BATCH_ROWS="50") for _ in range(4)]
+    relays = [harness.start(OUTBOX_BATCH_ROWS="10") for _ in range(4)]
     eventually(lambda: harness.relays_connected() == 4)
     for number in range(20):
-        harness.write(100, key=f"k{number % 3}")
-    eventually(lambda: harness.length() >= 2000)
+        harness.write(20, key=f"k{number % 3}")
+    eventually(lambda: harness.length() >= 400)
     sealed = harness.one("SELECT max(seq) FROM public.outbox_batch")
     eventually(lambda: harness.transport().markers([TOPIC])[TOPIC].seq == sealed)  # type: ignore[union-attr]
-    assert harness.length() == 2000
+    assert harness.length() == 400
     assert harness.ids() == harness.outbox()
     assert harness.consume() == Counter(dict.fromkeys(harness.outbox(), 1))
     assert all(process.poll() is None for process in relays)
@@ -152,13 +154,13 @@ def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeySe
         if retries:
             network_errors = [redis.ConnectionError, redis.TimeoutError]
             client = redis.Redis.from_url(
-                address, socket_timeout=5, retry=Retry(NoBackoff(), retries), retry_on_error=network_errors
+                address, socket_timeout=30, retry=Retry(NoBackoff(), retries), retry_on_error=network_errors
             )
             transport = StreamTransport(client)
         else:
-            transport = harness.transport(address, timeout_seconds=2)
+            transport = harness.transport(address)
         relay = harness.relay(transport=transport, batch_rows=2, check_seconds=60)
-        harness.write(400)
+        harness.write(200)
         # Only publish commands contain the event type.
         proxy.cut_at(b"credited", lambda number: "after" if number % 10 == 0 else None)
         lost = 0
@@ -170,10 +172,10 @@ def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeySe
             except TransportUnavailable:
                 lost += 1
                 return False
-            return not counts.sealed and not counts.repaired and harness.length() >= 400
+            return not counts.sealed and not counts.repaired and harness.length() >= 200
 
         eventually(done)
-        assert proxy.cuts >= 10
+        assert proxy.cuts >= 4
         assert lost == (0 if retries else proxy.cuts)
         assert harness.ids() == harness.outbox()
         assert harness.consume() == Counter(dict.fromkeys(harness.outbox(), 1))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
 from urllib.parse import urlsplit
@@ -15,7 +16,7 @@ import redis
 
 from outbox.embedded import ValkeyServer
 from outbox.errors import NotYetSafe, SchemaError, TransportUnavailable
-from outbox.relay import Counts
+from outbox.relay import Counts, Relay
 from outbox.telemetry import Measurement, Published, RoundFailed, StandBy, WaitedInVain
 from tests.support.relay_groups import assert_all_applied
 from tests.support.relay_harness import RelayHarness, drain
@@ -74,7 +75,8 @@ def test_close_disconnects_from_postgresql(harness: RelayHarness) -> None:
 
 def test_relay_that_loses_the_seal_race_stands_by(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
-    first, second = harness.relay(batch_rows=5), harness.relay(batch_rows=5, observer=seen.append)
+    first = harness.relay(batch_rows=5)
+    second = harness.relay(batch_rows=5, check_seconds=60, trim_seconds=60, observer=seen.append)
     drain(first), drain(second)
     harness.write(5)
     drain(first)
@@ -87,33 +89,46 @@ def test_relay_that_loses_the_seal_race_stands_by(harness: RelayHarness) -> None
 
 
 def test_run_publishes_until_stop(harness: RelayHarness) -> None:
-    relay = harness.relay()
-    thread = threading.Thread(target=relay.run)
-    thread.start()
-    try:
+    with running(harness.relay()):
         ids = harness.write(3)
         eventually(lambda: harness.ids() == ids)
+
+
+def test_sigterm_stops_an_idle_relay(harness: RelayHarness) -> None:
+    process = harness.start()
+    eventually(harness.relays_connected)
+    process.terminate()
+    assert process.wait(60) == 0
+
+
+def test_sigterm_stops_the_relay_after_batches_in_flight(harness: RelayHarness) -> None:
+    harness.fill(2000)
+    blocker = harness.connect()
+    blocker.execute("""
+        INSERT INTO public.outbox_batch (seq, epoch, prev, snap, after, last, done, events)
+        VALUES (5, 1, pg_current_snapshot(), pg_current_snapshot(), 0, 1, true, 1)
+    """)  # not committed, so the relay waits when it seals batch 5
+    process = harness.start(OUTBOX_BATCH_ROWS="2")
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
+    eventually(lambda: harness.length() and harness.one(waiting, blocker.info.backend_pid))
+    process.terminate()
+    blocker.rollback()
+    assert process.wait(60) == 0
+    assert 10 <= harness.length() < 2000
+    assert harness.length() == harness.one("SELECT sum(events) FROM public.outbox_batch")
+
+
+@contextmanager
+def running(relay: Relay) -> Iterator[None]:
+    """Run a relay in a thread until the block exits."""
+    thread = threading.Thread(target=relay.run, daemon=True)
+    thread.start()
+    try:
+        yield
     finally:
         relay.stop()
         thread.join(60)
     assert not thread.is_alive()
-
-
-@pytest.mark.parametrize("load", [False, True], ids=["idle", "under load"])
-def test_sigterm_stops_the_relay_after_batches_in_flight(harness: RelayHarness, load: bool) -> None:
-    if load:
-        harness.fill(30_000)
-
-    process, before = harness.start(OUTBOX_BATCH_ROWS="20" if load else "1000"), harness.length()
-    eventually(harness.relays_connected)
-    if load:
-        eventually(lambda: harness.length() > before)
-    process.terminate()
-    assert process.wait(60) == 0
-    if load:
-        assert 0 < harness.length() < 30_000  # stopped before the outbox was drained
-        sealed = harness.one("SELECT sum(events) FROM public.outbox_batch")
-        assert harness.length() == sealed  # every sealed batch was published
 
 
 @pytest.mark.long
@@ -133,33 +148,30 @@ def test_o_30_nothing_counts_as_published_while_redis_is_unavailable(
         def published() -> int:
             return sum(m.events for m in seen if isinstance(m, Published))
 
-        relay = harness.relay(observer=seen.append, redis_timeout_seconds=0.2)
+        relay = harness.relay(observer=seen.append)
         drain(relay)
         server.stop()
         harness.write(5)
         with pytest.raises(TransportUnavailable):  # run_once does not retry
             relay.run_once()
-        thread = threading.Thread(target=relay.run, daemon=True)
-        thread.start()
-        try:
+        with running(relay):
             eventually(lambda: attempts() >= 5)
             assert published() == 0
             server.start()
             eventually(lambda: harness.ids() == harness.outbox(), ignoring=(redis.RedisError,))
             eventually(lambda: published() == 5)
-            server.pause()
-            try:
-                before = attempts()
-                harness.write(5)
-                eventually(lambda: attempts() >= before + 3)
-                assert published() == 5
-            finally:
-                server.resume()
+
+        # A publish that times out may succeed without being measured, so only this relay has a short timeout.
+        relay = harness.relay(observer=seen.append, redis_timeout_seconds=0.2)
+        eventually(lambda: drain(relay), ignoring=(TransportUnavailable,))
+        before = attempts()
+        server.pause()
+        harness.write(5)
+        with running(relay):
+            eventually(lambda: attempts() >= before + 3)
+            assert published() == 5
+            server.resume()
             eventually(lambda: set(harness.ids()) == set(harness.outbox()))
-        finally:
-            relay.stop()
-            thread.join(60)
-        assert not thread.is_alive()
         assert harness.ids() == harness.outbox()
         assert_all_applied(harness)
 
@@ -220,8 +232,7 @@ def test_relay_publishes_without_partition_privileges(
         harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_frequent_inspection_does_not_starve_publishing(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 60.0)
+def test_frequent_inspection_does_not_starve_publishing(harness: RelayHarness) -> None:
     relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
     harness.write(1)
     relay.run_once()

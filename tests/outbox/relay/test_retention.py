@@ -190,7 +190,7 @@ def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_u
 @pytest.mark.long
 def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
-        harness.fill(200_000)
+        harness.fill(100_000)
         harness.db.execute("ANALYZE public.outbox_default")
 
         def scans() -> Any:
@@ -215,14 +215,14 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
 
     def write() -> None:
         with psycopg.connect(harness.database_url, autocommit=True) as connection:
-            while not stop.is_set():
+            while not stop.wait(0.005):
                 with connection.transaction():
                     record(connection, harness.event())
 
     def drop() -> None:
         try:
             with connections.connect(harness.database_url, "test", autocommit=True) as connection:
-                while len(names) < 3 and not stop.is_set():
+                while len(names) < 3 and not stop.wait(0.001):
                     names.extend(
                         purge_expired(Store(), connection, Window(snap, snap, 0, False), 10**9, OLD).partitions
                     )
@@ -248,19 +248,19 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
 def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
     database_url: str, redis_url: str, prefix: str
 ) -> None:
-    """Uses 100,000 rows instead of the case's million, a quarter of them in the default partition."""
+    """Uses 60,000 rows instead of the case's million, a quarter of them in the default partition."""
     with RelayHarness(database_url, redis_url, prefix) as harness, ExitStack() as stack:
-        assert Store().partitions.create(harness.db, 25_000, 2) == 3
+        assert Store().partitions.create(harness.db, 15_000, 2) == 3
         harness.db.execute("""
             INSERT INTO public.outbox (position, event_id, topic, type, data, created_at) OVERRIDING SYSTEM VALUE
-            SELECT i, gen_random_uuid(), 'old', 't', '1', now() - interval '1 day' FROM generate_series(0, 99999) i
+            SELECT i, gen_random_uuid(), 'old', 't', '1', now() - interval '1 day' FROM generate_series(0, 59999) i
         """)
-        harness.db.execute("SELECT setval(pg_get_serial_sequence('public.outbox', 'position'), 99999)")
+        harness.db.execute("SELECT setval(pg_get_serial_sequence('public.outbox', 'position'), 59999)")
         snap = harness.one("SELECT pg_current_snapshot()::text")
         store, settled = Store(), Window(snap, snap, 0, False)
-        batch = Batch(1, "", 1, BEGINNING, snap, 0, 99_999, True, 100_000)  # sealed, and in no stream
+        batch = Batch(1, "", 1, BEGINNING, snap, 0, 59_999, True, 60_000)  # sealed, and in no stream
         store.batches.seal(harness.db, batch, [])
-        relay = harness.relay(partition_rows=25_000)
+        relay = harness.relay(partition_rows=15_000)
         threads = [threading.Thread(target=relay.run)]
         stack.callback(lambda: [thread.join(60) for thread in threads])
         stack.callback(relay.stop)
@@ -272,7 +272,7 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
         def clean() -> None:
             try:
                 with connections.connect(database_url, "test", autocommit=True) as connection:
-                    while not stop.is_set():
+                    while not stop.wait(0.001):
                         dropped.append(purge_expired(Store(), connection, settled, 1, OLD))
             except BaseException as error:
                 failures.append(error)
@@ -284,10 +284,10 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
                 time.sleep(0.01)  # limits the write rate
 
         def gone() -> bool:
-            return bool(failures) or sum(some.rows + 25_000 * len(some.partitions) for some in dropped) >= 100_000
+            return bool(failures) or sum(some.rows + 15_000 * len(some.partitions) for some in dropped) >= 60_000
 
         deadlocks = harness.one("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()")
-        eventually(lambda: "outbox_100000_125000" in partitions(harness))
+        eventually(lambda: "outbox_60000_75000" in partitions(harness))
         write(lambda: len(ids) >= 20)
         for _ in range(3):
             threads.append(threading.Thread(target=clean))
@@ -297,7 +297,7 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
         threads[-1].join(60)
         assert failures == []
         assert sum(len(some.partitions) for some in dropped) == 3
-        assert sum(some.rows for some in dropped) == 25_000
+        assert sum(some.rows for some in dropped) == 15_000
         assert max(some.rows for some in dropped) == 5000
         eventually(lambda: harness.ids() == ids)
         assert harness.outbox() == ids

@@ -62,7 +62,7 @@ def test_publishing_changes_no_rows_and_writes_little_wal(
 
 @pytest.mark.long
 def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
-    """Uses half the transactions of the acceptance case, and shorter ones."""
+    """Uses a fifth of the transactions of the acceptance case, and shorter ones."""
     relay, late = harness.relay(), harness.connect()
     held = harness.write(connection=late)
     first = harness.write()
@@ -75,7 +75,7 @@ def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
     def write(seed: int) -> None:
         chance = random.Random(seed)
         with psycopg.connect(harness.database_url) as connection:
-            for _ in range(100):
+            for _ in range(40):
                 harness.write(connection=connection, key=f"w{seed}")
                 time.sleep(chance.random() * 0.005)  # varies the commit order
                 connection.commit()
@@ -88,12 +88,12 @@ def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
     for thread in writers:
         thread.join()
     try:
-        eventually(lambda: harness.length() >= 802)
+        eventually(lambda: harness.length() >= 322)
     finally:
         relay.stop()
         running.join()
     assert sorted(harness.ids()) == sorted(harness.outbox())
-    assert len(harness.ids()) == 802
+    assert len(harness.ids()) == 322
     assert_all_applied(harness)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 import uuid
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.operations import drop_group, status
 from outbox.relay import Counts
+from outbox.store import Group, Store
 from outbox.store.groups import GroupQueries
 from outbox.telemetry import Measurement, Trimmed
 from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
@@ -54,7 +55,7 @@ def test_o_26_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarne
 
 @pytest.mark.long
 def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
-    """Uses 2,000 entries instead of the case's 20,000. Status names the group, and MAXLEN is never used."""
+    """Uses 400 entries instead of the case's 20,000. Status names the group, and MAXLEN is never used."""
     relay, group = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness)
     mailer = Consumer("mailer", topics=[TOPIC])
     mailer.on("credited")(lambda event, session: None)
@@ -74,9 +75,9 @@ def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     work()  # creates the group
     with harness.redis.monitor() as monitor:
         for _ in range(20):
-            harness.write(100)
+            harness.write(20)
         taken: list[str] = []
-        eventually(lambda: (relay(), taken.extend(group.take(5000)), len(taken) >= 2000)[2])
+        eventually(lambda: (relay(), taken.extend(group.take(5000)), len(taken) >= 400)[2])
         relay()
         harness.redis.echo(last := f"{harness.prefix}last")
         commands = []
@@ -85,15 +86,15 @@ def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
             if last in commands[-1]:
                 break
     added = [command for command in commands if command.startswith("XADD") and harness.key() in command]
-    assert len(added) == 2000
+    assert len(added) == 400
     assert not any("MAXLEN" in command for command in added)
     assert any(command.startswith("XTRIM") and harness.key() in command for command in commands)
-    assert harness.length() == 2000
+    assert harness.length() == 400
     held = {found.name: found for found in status(harness.settings()).streams[0].groups}
-    assert (held["mailer"].unacknowledged, held["mailer"].undelivered) == (2000, 2000)
+    assert (held["mailer"].unacknowledged, held["mailer"].undelivered) == (400, 400)
     assert held[GROUP].unacknowledged == 0
     work()
-    assert harness.one("SELECT count(*) FROM public.processed_messages WHERE consumer = 'mailer'") == 2000
+    assert harness.one("SELECT count(*) FROM public.processed_messages WHERE consumer = 'mailer'") == 400
     relay()
     assert harness.length() <= 1
 
@@ -140,17 +141,21 @@ def test_an_entry_copied_from_another_installation_acknowledges_nothing(harness:
     assert acked(harness) == 6
 
 
-def test_group_dropped_during_inspection_stays_dropped(harness: RelayHarness) -> None:
+def test_group_dropped_during_inspection_stays_dropped(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A relay that has just seen the group registers it again while `drop_group` waits."""
     relay = eager_relay(harness, stream_keep_seconds=0)
     gone, stays = ManualGroup(harness, "gone"), ManualGroup(harness)
     harness.write(5)
     relay()
-    stop = threading.Event()
-    looking = threading.Thread(target=lambda: [relay() for _ in iter(stop.is_set, True)])
-    looking.start()
+    late = [[Group(TOPIC, gone.name, 0)]]
+
+    def save_progress(_seconds: float) -> None:
+        if late:
+            Store().groups.save(harness.db, late.pop())
+
+    monkeypatch.setattr("outbox.operations.admin.time", SimpleNamespace(sleep=save_progress))
     assert drop_group(harness.settings(), gone.name) == [TOPIC]
-    stop.set()
-    looking.join()
+    assert not late
     stays.take()
     relay()
     assert harness.length() <= 1

@@ -139,7 +139,7 @@ def test_publishing_waits_for_the_aof(database_url: str, own_valkey: Start, name
     server = own_valkey(name, settings={"appendonly": "yes", "appendfsync": "everysec"})
     with RelayHarness(database_url, server.url) as harness:
         ids = harness.write(3)
-        relay = harness.relay(wait_aof="local", wait_timeout_seconds=5)
+        relay = harness.relay(wait_aof="local", wait_timeout_seconds=60)
         drain(relay)
         server.kill()
         server.start()
@@ -161,8 +161,8 @@ def test_wait_aof_all_includes_replicas(database_url: str, own_valkey: Start, na
     for replica, safe in ((durable, True), ({"appendonly": "no"}, False)):
         with RelayHarness(database_url, _pair(own_valkey, name, primary=durable, replica=replica)[0].url) as harness:
             harness.write(1)
-            drain(harness.relay(wait_aof="local", wait_replicas=1, wait_timeout_seconds=5))
-            relay = harness.relay(wait_aof="all", wait_replicas=1, wait_timeout_seconds=5 if safe else 0.3)
+            drain(harness.relay(wait_aof="local", wait_replicas=1, wait_timeout_seconds=60))
+            relay = harness.relay(wait_aof="all", wait_replicas=1, wait_timeout_seconds=60 if safe else 0.3)
             if safe:
                 drain(relay)
                 continue

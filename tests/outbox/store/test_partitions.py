@@ -40,8 +40,8 @@ def test_partitions_are_created_during_writes(harness: RelayHarness) -> None:
     def write() -> None:
         try:
             with psycopg.connect(harness.database_url) as connection:
-                while not stop.is_set():
-                    written.extend(harness.write(3, connection))
+                while not stop.wait(0.005):
+                    written.extend(harness.write(10, connection))
                     connection.commit()
         except Exception as error:
             failures.append(error)
@@ -72,7 +72,7 @@ def test_partition_creation_yields_to_an_open_writer(harness: RelayHarness) -> N
     writer = harness.connect()
     harness.write(connection=writer)
     assert Store().partitions.create(harness.db, 10, 2) == 0
-    harness.db.execute("SET statement_timeout = '2s'")
+    harness.db.execute("SET statement_timeout = '60s'")
     harness.write()
     writer.commit()
     assert Store().partitions.create(harness.db, 10, 2) == 3

@@ -17,11 +17,12 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from outbox.embedded.system import random_free_port
 from outbox.metrics import Metrics
 from outbox.settings import RelaySettings
 from outbox.telemetry.endpoint import EndpointServer, monitored, serve
 from outbox.telemetry.health import Health, Heartbeat
-from tests.support.probing import free_port, health, http_request
+from tests.support.probing import health, http_request
 from tests.support.waiting import eventually
 
 
@@ -64,7 +65,7 @@ def test_other_paths_and_methods(port: int) -> None:
 
 
 def test_metrics_include_loop_health(heartbeat: Heartbeat) -> None:
-    port, stop = free_port(), threading.Event()
+    port, stop = random_free_port(), threading.Event()
     serving = threading.Thread(
         target=serve, args=("127.0.0.1", port, Health({"relay": heartbeat}, 3600), Metrics(), stop)
     )
@@ -139,7 +140,7 @@ def test_invalid_host_is_logged_once(
     resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **_: resolve(*args, flags=socket.AI_NUMERICHOST))
     stop = threading.Event()
-    serving = threading.Thread(target=serve, args=(host, free_port(), Health({}, 3600), None, stop))
+    serving = threading.Thread(target=serve, args=(host, random_free_port(), Health({}, 3600), None, stop))
     serving.start()
     eventually(lambda: bind_warnings(caplog))
     assert serving.is_alive()
@@ -178,7 +179,7 @@ print("closed", flush=True)
 
 
 def test_server_rebinds_after_its_socket_is_closed() -> None:
-    port = free_port()
+    port = random_free_port()
     with subprocess.Popen([sys.executable, "-c", _CLOSE_DESCRIPTORS, str(port)], stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout
@@ -189,7 +190,7 @@ def test_server_rebinds_after_its_socket_is_closed() -> None:
 
 
 def test_monitored_serves_until_the_block_exits(heartbeat: Heartbeat) -> None:
-    port = free_port()
+    port = random_free_port()
     settings = RelaySettings(database_url="postgresql://x", redis_url="redis://x", http_port=port)
     with monitored(settings, Health({"relay": heartbeat}, 3600)):
         eventually(lambda: health(port)[0] == 200, ignoring=(OSError,))

@@ -10,8 +10,9 @@ from functools import partial
 
 import pytest
 
+from outbox.embedded.system import random_free_port
 from tests.support.consumer_harness import TOPIC, ConsumerHarness, Process, QueueHarness, both, site
-from tests.support.probing import free_port, health, http_request, refusing_port
+from tests.support.probing import health, http_request, refusing_port
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 
@@ -25,7 +26,7 @@ class ProbedProcess:
     """A relay or consumer process with its health endpoint enabled."""
 
     def __init__(self, site: ConsumerHarness, *command: str, stall_seconds: float = 3600, **environment: str) -> None:
-        self.port = free_port()
+        self.port = random_free_port()
         name = command[0].upper()
         settings = {f"{name}_HTTP_PORT": str(self.port), f"{name}_STANDSTILL_SECONDS": str(stall_seconds)}
         self.process: Process = site.run(*command, **settings | environment)
@@ -43,7 +44,7 @@ class ProbedProcess:
                 and re.search(expected_reason, unhealthy["why"]) is not None
             )
 
-        eventually(matches, message=f"{status}: {expected_reason}", ignoring=(OSError,))
+        eventually(matches, message=f"{status}: {expected_reason}", ignoring=(OSError,), poll_seconds=0.05)
 
 
 RELAY = ("outbox", "relay")
@@ -56,10 +57,9 @@ def test_o_96_idle_processes_are_healthy(site: ConsumerHarness) -> None:
     processes = [ProbedProcess(site, *command, stall_seconds=2) for command in (RELAY, RELAY, CONSUMER)]
     for probed in processes:
         probed.wait_for("ok")
-    deadline = time.monotonic() + 2.5
-    while time.monotonic() < deadline:
-        assert [health(probed.port, "/readyz")[0] for probed in processes] == [200] * 3
-        time.sleep(0.1)
+    time.sleep(2.1)  # a loop without idle heartbeats now counts as stalled for good
+    for probed in processes:
+        probed.wait_for("ok")
 
 
 def test_o_96_hung_handler_fails_liveness(site: ConsumerHarness) -> None:
@@ -166,7 +166,7 @@ def test_endpoint_process_reports_all_workers_and_is_restarted(site: ConsumerHar
     consumer.wait_for("ok")
     assert list(health(consumer.port)[1]) == ["worker-0", "worker-1"]
     endpoint_pids = partial(re.findall, r"\[(\d+)\] .*action=monitor_started")
-    os.kill(int(endpoint_pids(site.output())[0]), signal.SIGKILL)
+    os.kill(int(eventually(lambda: endpoint_pids(site.output()))[0]), signal.SIGKILL)
     eventually(lambda: len(endpoint_pids(site.output())) == 2)
     consumer.wait_for("ok")
 

@@ -1,0 +1,27 @@
+"""Time limits that do not expire when a busy machine stalls the test or a server."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox.operations import detailed_overview
+from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
+
+_SECONDS = 60
+
+
+@pytest.fixture(autouse=True)
+def _extend_time_limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test of one of these limits sets it again. Child processes inherit only the environment variables."""
+    for name in (
+        "outbox.relay.context._TIME_SLICE_SECONDS",
+        "outbox.relay.lost_events._SCAN_TIMEOUT_SECONDS",
+        "outbox.postgres.partitioned_table._IDLE_TIMEOUT_SECONDS",
+        "outbox.postgres.partitioned_table._STATEMENT_TIMEOUT_SECONDS",
+        "outbox.store.moves._IDLE_TIMEOUT_SECONDS",
+    ):
+        monkeypatch.setattr(name, _SECONDS)
+    monkeypatch.setattr(detailed_overview, "__defaults__", ("public", _SECONDS))
+    if "postgres_url" in request.fixturenames or "own_postgres" in request.fixturenames:  # others test the defaults
+        for name in ("OUTBOX_REDIS_TIMEOUT_SECONDS", "CONSUMER_REDIS_TIMEOUT_SECONDS"):
+            monkeypatch.setenv(name, str(_SECONDS))
