@@ -43,7 +43,11 @@ WORK = ROOT / "build/matrix"
 TESTS = {
     "single": ["tests/outbox/store", "tests/consumer/processing/test_outcomes.py"],
     "sentinel": ["tests/outbox/transport/test_sentinel.py"],
-    "cluster": ["tests/outbox/transport/test_cluster.py", "tests/outbox/transport/contract"],
+    "cluster": [
+        "tests/outbox/transport/test_cluster.py",
+        "tests/outbox/transport/test_cluster_nodes.py",
+        "tests/outbox/transport/contract",
+    ],
 }
 #: A soak test that injects each selected fault once.
 SOAK = """
