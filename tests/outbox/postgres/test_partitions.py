@@ -361,12 +361,13 @@ def test_writers_do_not_wait_for_a_process_that_freezes(
 ) -> None:
     """PostgreSQL terminates the session that blocks writers. The process retries when it resumes."""
     harness.db.execute("SET statement_timeout = '20s'")
-    partitions, frozen = Partitions("public", "outbox", "position"), []
+    partitions, frozen, written = Partitions("public", "outbox", "position"), [], []
 
     def freeze(self: PartitionedTable, connection: psycopg.Connection[object]) -> object:
         held = "SELECT FROM pg_locks WHERE pid = %s AND mode = 'AccessExclusiveLock'"
         if not frozen and harness.db.execute(held, (connection.info.backend_pid,)).rowcount:
-            frozen.append(harness.write())
+            frozen.append(True)
+            written.extend(harness.write())
         return original(self, connection)
 
     original = getattr(PartitionedTable, at)
@@ -385,5 +386,6 @@ def test_writers_do_not_wait_for_a_process_that_freezes(
         while not frozen:  # on a busy machine, the session may be terminated before it takes the lock
             with pytest.raises(psycopg.OperationalError):
                 maintain()
+    assert written
     drain(harness.relay())
     assert harness.ids() == harness.outbox()

@@ -108,7 +108,7 @@ def test_sigterm_stops_the_relay_after_batches_in_flight(harness: RelayHarness) 
         INSERT INTO public.outbox_batch (seq, epoch, prev, snap, after, last, done, events)
         VALUES (5, 1, pg_current_snapshot(), pg_current_snapshot(), 0, 1, true, 1)
     """)  # not committed, so the relay waits when it seals batch 5
-    process = harness.start(OUTBOX_BATCH_ROWS="2")
+    process = harness.start(OUTBOX_BATCH_ROWS="2", OUTBOX_CHECK_SECONDS="60", OUTBOX_TRIM_SECONDS="60")
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
     eventually(lambda: harness.length() and harness.one(waiting, blocker.info.backend_pid))
     process.terminate()
