@@ -12,7 +12,7 @@ from benchmarks import measure
 from benchmarks.__main__ import main
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_resume_measures_only_the_missing_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -25,7 +25,7 @@ def test_relay_and_consumer_recover_from_kills() -> None:
     assert ": 0 failures" in result.stdout
 
 
-@pytest.mark.parametrize("scenario", ["barrier", "pooled"])
+@pytest.mark.parametrize("scenario", ["barrier", pytest.param("pooled", marks=pytest.mark.extended)])
 def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
     result = prove(scenario)
     if "no pgbouncer" in result.stdout:
