@@ -15,3 +15,10 @@ from outbox.postgres import connections
 def database(database_url: str) -> Iterator[psycopg.Connection[Any]]:
     with connections.connect(database_url, "test", autocommit=True) as connection:
         yield connection
+
+
+@pytest.fixture(autouse=True)
+def _long_partition_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stall of the test or the server from postponing the creation of a partition."""
+    for name in ("_IDLE_TIMEOUT_SECONDS", "_STATEMENT_TIMEOUT_SECONDS"):
+        monkeypatch.setattr(f"outbox.postgres.partitioned_table.{name}", 60)
