@@ -16,7 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -320,8 +320,18 @@ def run_app(application: typer.Typer) -> None:
             raise SystemExit(1) from None
         cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
         print_error(f"{one_line(cause)}{_remedy(cause)}")
+        _discard_unwritable_output()
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None
+
+
+def _discard_unwritable_output() -> None:
+    """Close standard output if it cannot be flushed. Otherwise Python would retry at exit and use exit code 120."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        with suppress(OSError):
+            sys.stdout.close()
 
 
 def _env_files_first(arguments: Sequence[str]) -> list[str]:

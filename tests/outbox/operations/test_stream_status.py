@@ -205,7 +205,11 @@ def test_status_timeout_applies_per_request(harness: RelayHarness, monkeypatch: 
 
 @pytest.mark.long
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has it")
-def test_full_disk_prints_a_one_line_error(harness: RelayHarness) -> None:
+@pytest.mark.parametrize("unbuffered", ["", "1"], ids=["buffered", "unbuffered"])
+def test_full_disk_prints_a_one_line_error(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, unbuffered: str
+) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     with Path("/dev/full").open("w") as there:
         full = subprocess.run(
             [sys.executable, "-m", "outbox", "status"],
