@@ -49,6 +49,16 @@ TESTS = {
         "tests/outbox/transport/contract",
     ],
 }
+#: SQL and Lua that the tests above do not reach. They run with the oldest versions; CI covers the newest.
+FEATURE_TESTS = (
+    "tests/consumer/ledger",
+    "tests/consumer/processing/test_on_dead.py",
+    "tests/consumer/worker/concurrent",
+    "tests/consumer/worker/key_order",
+    "tests/consumer/worker/test_backfill.py",
+    "tests/consumer/worker/test_pause.py",
+    "tests/outbox/relay/test_delayed_jobs.py",
+)
 #: A soak test that injects each selected fault once.
 SOAK = """
 import sys
@@ -93,6 +103,7 @@ class Cell:
         python: The version. Default: the current interpreter.
         packages: pip requirements that override the environment's packages.
         url: A suffix for the Redis URL.
+        more_tests: Test paths in addition to those of the topology.
         refused: The version is unsupported, and every command must reject it.
     """
 
@@ -104,6 +115,7 @@ class Cell:
     packages: tuple[str, ...] = ()
     hiredis: bool = True
     url: str = ""
+    more_tests: tuple[str, ...] = ()
     refused: bool = False
 
 
@@ -133,7 +145,7 @@ def cells() -> list[Cell]:
             for redis, name in (("redis7", "Redis 7"), ("redis8", "Redis 8"), ("valkey9", "Valkey 9"))
             for kind, also in (("single", ""), ("sentinel", ", Sentinel"), ("cluster", ", cluster"))
         ),
-        Cell("all oldest versions", 14, "redis7", python="3.11", packages=lowest()),
+        Cell("all oldest versions", 14, "redis7", python="3.11", packages=lowest(), more_tests=FEATURE_TESTS),
         Cell("PostgreSQL 13", postgres=13, refused=True),
         Cell("Redis 6", redis="redis6", refused=True),
     ]
@@ -249,7 +261,7 @@ def run_cell(cell: Cell) -> dict[str, int]:
             "sentinel": ["-m", "", "-k", cell.redis],
             "cluster": ["-m", "", "-k", f"{cell.redis} and cluster"],
         }
-        tests = [*TESTS[cell.kind], *selection[cell.kind]]
+        tests = [*TESTS[cell.kind], *cell.more_tests, *selection[cell.kind]]
         code = run([interpreter, "-m", "pytest", "-q", "--tb=short", *tests], log, **environment)
     summary = re.findall(r"^.* in [\d.]+s.*$", log.read_text(errors="replace"), re.MULTILINE)
     output = {
