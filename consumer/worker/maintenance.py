@@ -152,7 +152,7 @@ class Maintenance:
                 streams = streams_of(topic, self._settings.lanes.get(topic, 1))
                 events = sum(self._transport.inspect(stream).length for stream in streams)
                 _log.info(
-                    "consumer %s reads topic %s for the first time, and its stream has %d events. "
+                    "consumer %s reads topic %s for the first time (events in its stream: %d). "
                     "To receive older events from the outbox, run: outbox replay --topic %s --group %s",
                     self._consumer.name,
                     topic,

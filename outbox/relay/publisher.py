@@ -77,9 +77,9 @@ class Publisher:
                 if not self._has_published:  # log only the first success
                     self._has_published = True
                     _log.info(
-                        "published the first %d events since startup to stream %s",
-                        part.events,
+                        "published the first batch since startup to stream %s (events: %d)",
                         part.stream,
+                        part.events,
                         extra={"action": "first_published", "stream": part.stream, "events": part.events},
                     )
                 self._context.observe(
