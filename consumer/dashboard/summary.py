@@ -213,7 +213,10 @@ DETAIL_PAGES: Final = {
 
 
 def merge_problems(snapshot: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
-    """Merge current problems with the doctor's findings, errors first."""
+    """Merge current problems with the doctor's findings, errors first.
+
+    A finding with the code of a current problem is omitted. The doctor's warnings are combined into one entry.
+    """
     merged = problems(snapshot.found) if snapshot else []
     reported = {finding.code for finding in merged}
     additional = [finding for finding in findings if finding.code not in reported]

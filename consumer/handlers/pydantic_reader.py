@@ -252,7 +252,14 @@ class _Layout:
         return found
 
     def arrange(self, data: dict[str, Any], found: list[tuple[_Field, _Path, Any]]) -> dict[str, Any]:
-        """Return `data` with each located value at a path that pydantic reads."""
+        """Return a copy of `data` in which each field's value is under a name or alias that pydantic accepts.
+
+        Args:
+            found: Each field that is present, with its current path in `data` and its value.
+
+        Raises:
+            PayloadMismatch: Two fields need the same path.
+        """
         if self.table:  # SQLModel's constructor ignores validation aliases
             return {self.cls.model_fields[field.name].alias or field.name: value for field, _, value in found}
         moved = {source[0] for field, source, _ in found if source not in field.accepted}

@@ -41,7 +41,7 @@ class Budget:
     """The work left before a payload must be measured.
 
     Attributes:
-        left: Units. Subtract from it, and call `measure` when it is negative.
+        left: The remaining cost, as defined at `UNIT`. Subtract from it, and call `measure` when it is negative.
         converted: Once the payload is known to be large, (original, JSON value) by ID and depth, so that shared values
             are converted once. Holding the original keeps its ID unique.
         has_objects: Serializers were called, whose output the payload's own size does not predict.
