@@ -188,21 +188,27 @@ def test_sigterm_stops_the_relay_while_redis_hangs(
     database_url: str, own_valkey: Callable[..., ValkeyServer], published: bool
 ) -> None:
     """The pending request times out after OUTBOX_REDIS_TIMEOUT_SECONDS."""
-    server = own_valkey()
-    with RelayHarness(database_url, server.url) as harness:
+    server, suspended = own_valkey(), threading.Event()
+
+    def suspend(_: int = 0) -> None:
+        server.pause()
+        suspended.set()
+
+    with RelayHarness(database_url, server.url) as harness, Proxy(server.port) as proxy:
         try:
-            before, process = harness.length(), harness.start(OUTBOX_REDIS_TIMEOUT_SECONDS="2")
-            eventually(harness.relays_connected)
-            harness.write(3)
-            eventually(lambda: harness.length() >= before + 3)
-            server.pause()
-            if published:
-                sealed = harness.one("SELECT max(seq) FROM public.outbox_batch")
-                harness.write(3)
-                eventually(lambda: harness.one("SELECT max(seq) FROM public.outbox_batch") > sealed)
+            process = harness.start(REDIS_URL=through(proxy, server.url), OUTBOX_REDIS_TIMEOUT_SECONDS="2")
+            ids = harness.write(3)
+            eventually(lambda: set(ids) <= set(harness.ids()))
+            if published:  # suspended any earlier, Redis could block a periodic check and no publish would begin
+                proxy.cut_at(b"suspends Redis", suspend)
+                harness.write(1, payload="suspends Redis")
+            else:
+                suspend()
+            assert suspended.wait(60)
             process.terminate()
             assert process.wait(60) == 0
         finally:
+            proxy.close()
             server.resume()
 
 
