@@ -14,19 +14,8 @@ from __future__ import annotations
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
-import psycopg
-from psycopg.rows import tuple_row
-
-from consumer.ledger.statements import (
-    LOCK_TIMEOUT_SECONDS,
-    Connection,
-    ConsumerQueries,
-    milliseconds,
-    qualify,
-    uuid_array,
-)
+from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
 
 #: Changes when PostgreSQL restarts or a pooler switches to another server or database.
 _SERVER = """
@@ -154,16 +143,3 @@ class Checkpoints(ConsumerQueries):
             WHERE consumer = %(consumer)s AND refused_since IS NOT NULL RETURNING 1
         """
         return bool(self._transact(connection, statement))
-
-    def _transact(self, connection: Connection, statement: str, **values: Any) -> list[tuple[Any, ...]]:
-        # The statements of one simple query share a transaction. A stricter default isolation level would make
-        # concurrent workers fail.
-        settings = (
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
-            f"SET LOCAL lock_timeout = {milliseconds(LOCK_TIMEOUT_SECONDS)}; "
-        )
-        cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
-        cursor.execute(settings + qualify(self.schema, statement), {"consumer": self.consumer, **values})
-        while cursor.nextset():
-            pass
-        return cursor.fetchall() if cursor.description else []

@@ -8,7 +8,10 @@ Invariants:
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
   and the gap is closed regardless, the gap that the failover opens therefore covers that page.
+* Each write is one transaction and one round trip, so a frozen worker holds no lock. Connections use autocommit.
 """
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
@@ -16,12 +19,15 @@ import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify, uuid_array
 
 Cause = Literal["restored", "unverified", "late"]
 State = Literal["pending", "skipped", "expired"]
+
+#: Matches a gap unless its range has changed since it was read.
+_UNCHANGED = "consumer = %(consumer)s AND stream = %(stream)s AND request = %(request)s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,19 @@ class Gap:
     retained_since: datetime | None
     opened_at: datetime
     idle_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class ExpiredRange:
+    """The part of a gap that is beyond the outbox's retention.
+
+    Attributes:
+        after: The batch that precedes it; see `Gaps.open`.
+        retained_since: When the retained events begin, in Unix seconds.
+    """
+
+    after: str | None
+    retained_since: int | None
 
 
 def list_gaps(connection: Connection, schema: str, consumer: str | None = None) -> list[Gap]:
@@ -71,14 +90,24 @@ class Gaps(ConsumerQueries):
         Args:
             after: ``acked/basis`` (see `GroupState`) of the batch through which this database is complete, or None.
         """
-        statement = """
-            WITH reset AS (
-                UPDATE {consumer_positions} SET position = NULL
+        self._open(connection, "SELECT", stream=stream, after=after, cause=cause)
+
+    def reopen_skipped(self, connection: Connection, gap: Gap) -> None:
+        """Replace a skipped gap with a pending one from the earliest event, unless its request is outdated."""
+        delete = f"DELETE FROM {{consumer_gaps}} WHERE {_UNCHANGED} RETURNING 1"
+        self._open(connection, delete, stream=gap.stream, request=gap.request, after=None, cause="late")
+
+    def _open(self, connection: Connection, condition: str, **values: Any) -> None:
+        """Open a gap if the statement `condition` returns a row."""
+        statement = f"""
+            WITH condition AS ({condition}), reset AS (
+                UPDATE {{consumer_positions}} SET position = NULL FROM condition
                 WHERE consumer = %(consumer)s AND stream = %(stream)s AND %(after)s::text IS NULL
             )
-            INSERT INTO {consumer_gaps} AS g (consumer, stream, state, cause, after, progress_at)
-            VALUES (%(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
-                    CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END)
+            INSERT INTO {{consumer_gaps}} AS g (consumer, stream, state, cause, after, progress_at)
+            SELECT %(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
+                   CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END
+            FROM condition
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
                              WHEN split_part(excluded.after, '/', 1)::numeric < split_part(g.after, '/', 1)::numeric
@@ -88,7 +117,7 @@ class Gaps(ConsumerQueries):
                 request = excluded.request, through = NULL, events = NULL, sample = DEFAULT,
                 progress_at = coalesce(excluded.progress_at, g.progress_at)
         """
-        self._run(connection, statement, {"consumer": self.consumer, "stream": stream, "after": after, "cause": cause})
+        self._transact(connection, statement, **values)
 
     def new_topics(self, connection: Connection, topics: Sequence[str]) -> list[str]:
         """Return the topics for which `Retention.register` has not run."""
@@ -101,49 +130,59 @@ class Gaps(ConsumerQueries):
         """Record where a new consumer begins to read, unless another worker already has."""
         statement = """
             INSERT INTO {consumer_gaps} (consumer, stream, state, cause, through, remainder)
-            VALUES (%s, %s, 'skipped', 'late', %s, %s) ON CONFLICT DO NOTHING
+            VALUES (%(consumer)s, %(stream)s, 'skipped', 'late', %(through)s, %(remainder)s) ON CONFLICT DO NOTHING
         """
-        self._run(connection, statement, (self.consumer, stream, through, remainder))
+        self._transact(connection, statement, stream=stream, through=through, remainder=remainder)
 
-    def expire(self, connection: Connection, gap: Gap, retained_since: int | None) -> None:
-        """Record that part of a gap is beyond retention. `retained_since` is in Unix seconds."""
-        statement = """
-            INSERT INTO {consumer_gaps} (consumer, stream, state, cause, after, retained_since)
-            VALUES (%s, %s, 'expired', 'restored', %s, to_timestamp(%s))
-            ON CONFLICT (consumer, stream, state) DO UPDATE SET retained_since = excluded.retained_since
-        """
-        self._run(connection, statement, (self.consumer, gap.stream, gap.after, retained_since))
-
-    def update(self, connection: Connection, gap: Gap, *, progress: bool) -> bool:
+    def update(self, connection: Connection, gap: Gap, *, progress: bool, expired: ExpiredRange | None = None) -> bool:
         """Store a gap's cause, range, count and sample under a new request. Return False if its request is outdated."""
         statement = """
             UPDATE {consumer_gaps}
-            SET cause = %s, after = %s, through = %s, events = %s, sample = %s::uuid[], request = DEFAULT,
-                progress_at = CASE WHEN %s THEN clock_timestamp() ELSE progress_at END
-            WHERE consumer = %s AND stream = %s AND request = %s
+            SET cause = %(cause)s, after = %(after)s, through = %(through)s, events = %(events)s,
+                sample = %(sample)s::uuid[], request = DEFAULT,
+                progress_at = CASE WHEN %(progress)s THEN clock_timestamp() ELSE progress_at END
         """
-        values = gap.cause, gap.after, gap.through, gap.events, uuid_array(gap.sample), progress
-        return bool(self._run(connection, statement, (*values, self.consumer, gap.stream, gap.request)).rowcount)
+        values = {"cause": gap.cause, "after": gap.after, "through": gap.through, "events": gap.events}
+        return self._change(
+            connection, statement, gap, expired, sample=uuid_array(gap.sample), progress=progress, **values
+        )
+
+    def close(self, connection: Connection, gap: Gap, expired: ExpiredRange | None = None) -> bool:
+        """Delete a gap. Return False if its request is outdated."""
+        return self._change(connection, "DELETE FROM {consumer_gaps}", gap, expired)
+
+    def _change(
+        self, connection: Connection, change: str, gap: Gap, expired: ExpiredRange | None, **values: Any
+    ) -> bool:
+        """Apply an UPDATE or DELETE to a gap and record `expired`. Return False, doing neither, if it is outdated."""
+        statement = f"WITH changed AS ({change} WHERE {_UNCHANGED} RETURNING 1)"
+        if expired:
+            statement += """, expired AS (
+                INSERT INTO {consumer_gaps} (consumer, stream, state, cause, after, retained_since)
+                SELECT %(consumer)s, %(stream)s, 'expired', 'restored', %(expired_after)s, to_timestamp(%(since)s)
+                FROM changed
+                ON CONFLICT (consumer, stream, state) DO UPDATE SET retained_since = excluded.retained_since
+            )"""
+            values |= {"expired_after": expired.after, "since": expired.retained_since}
+        statement += " SELECT 1 FROM changed"
+        return bool(self._transact(connection, statement, stream=gap.stream, request=gap.request, **values))
 
     def start_clock(self, connection: Connection, gap: Gap) -> None:
         """Begin to measure `Gap.idle_seconds`, unless that has begun."""
         if gap.idle_seconds is not None:
             return
-        statement = """
-            UPDATE {consumer_gaps} SET progress_at = clock_timestamp()
-            WHERE consumer = %s AND stream = %s AND request = %s AND progress_at IS NULL
+        statement = f"""
+            UPDATE {{consumer_gaps}} SET progress_at = clock_timestamp() WHERE {_UNCHANGED} AND progress_at IS NULL
         """
-        self._run(connection, statement, (self.consumer, gap.stream, gap.request))
-
-    def close(self, connection: Connection, gap: Gap) -> bool:
-        """Delete a gap. Return False if its request is outdated."""
-        statement = "DELETE FROM {consumer_gaps} WHERE consumer = %s AND stream = %s AND request = %s"
-        return bool(self._run(connection, statement, (self.consumer, gap.stream, gap.request)).rowcount)
+        self._transact(connection, statement, stream=gap.stream, request=gap.request)
 
     def dismiss(self, connection: Connection, gap: Gap) -> bool:
         """Delete a gap even if it has advanced. Return whether it still existed."""
-        statement = "DELETE FROM {consumer_gaps} WHERE consumer = %s AND stream = %s AND state = %s"
-        return bool(self._run(connection, statement, (self.consumer, gap.stream, gap.state)).rowcount)
+        statement = """
+            DELETE FROM {consumer_gaps} WHERE consumer = %(consumer)s AND stream = %(stream)s AND state = %(state)s
+            RETURNING 1
+        """
+        return bool(self._transact(connection, statement, stream=gap.stream, state=gap.state))
 
     def unprocessed(self, connection: Connection, ids: Iterable[uuid.UUID]) -> list[uuid.UUID]:
         """Return the events among `ids` that have no ledger row."""

@@ -20,7 +20,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import tuple_row
 
-from outbox.postgres.isolation import ReadCommittedCursor
+from outbox.postgres.isolation import READ_COMMITTED, ReadCommittedCursor
 
 Connection = psycopg.Connection[Any]
 
@@ -53,6 +53,20 @@ class ConsumerQueries:
         self, connection: Connection, statement: str, parameters: Any = None, *, binary: bool = False
     ) -> psycopg.Cursor[tuple[Any, ...]]:
         return execute(connection, qualify(self.schema, statement), parameters, binary=binary)
+
+    def _transact(self, connection: Connection, statement: str, **values: Any) -> list[tuple[Any, ...]]:
+        """Run a statement as one transaction in one round trip, so that a frozen or failed client holds no lock.
+
+        The connection must use autocommit. The statement may use ``%(consumer)s`` in addition to `values`.
+        """
+        # The statements of one simple query share a transaction. A stricter default isolation level would make
+        # concurrent workers fail.
+        settings = f"{READ_COMMITTED}; SET LOCAL lock_timeout = {milliseconds(LOCK_TIMEOUT_SECONDS)}; "
+        cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
+        cursor.execute(settings + qualify(self.schema, statement), {"consumer": self.consumer, **values})
+        while cursor.nextset():
+            pass
+        return cursor.fetchall() if cursor.description else []
 
 
 @lru_cache(maxsize=1024)

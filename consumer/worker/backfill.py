@@ -16,7 +16,7 @@ from typing import Literal
 
 from consumer.ledger import Connection, DeadLetter, Ledger
 from consumer.ledger.dead_letters import RESTORED, pending_retry
-from consumer.ledger.gaps import Gap
+from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
 from outbox.postgres import isolation
@@ -30,6 +30,8 @@ _JOB_ERROR = (
     "check its outside effects, then requeue or discard it"
 )
 _LOGGED_IDS = 20
+#: Short, because the worker fetches nothing while it waits, and a later poll tries again.
+_LOCK_TIMEOUT_SECONDS = 0.25
 
 
 def request_for(gap: Gap) -> BackfillRequest:
@@ -49,7 +51,11 @@ class Backfiller:
         self._consumer, self._transport, self._ledger = context.consumer, context.transport, ledger
 
     def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
-        """Update or close the gap. Return False if the page is still being processed."""
+        """Update or close the gap. Return False if the page is still being processed.
+
+        Raises:
+            psycopg.errors.LockNotAvailable: Another session, possibly of a failed host, is storing the same page.
+        """
         mode = request_for(gap).mode
         if mode == "count":
             self._counted(connection, gap, reply)
@@ -117,7 +123,7 @@ class Backfiller:
                 letters[job_id] = DeadLetter(delivery, event, RESTORED, _JOB_ERROR, 1)
         letters = {job_id: letter for job_id, letter in letters.items() if job_id in missing}
         with isolation.transaction(connection):
-            claimed = self._ledger.processed.claim(connection, letters) if letters else set()
+            claimed = self._ledger.processed.claim(connection, letters, _LOCK_TIMEOUT_SECONDS) if letters else set()
             # The on_dead callback needs a handler's transaction, so a worker stores those dead letters later.
             pending = [i for i in letters if i in claimed and letters[i].event and self._consumer.dead_callback]
             dead = [i for i in letters if i in claimed and i not in pending]
@@ -140,20 +146,15 @@ class Backfiller:
         return set(letters)
 
     def _advance(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
-        gaps = self._ledger.gaps
-        with isolation.transaction(connection):
-            if reply.done:
-                current = gaps.close(connection, gap)
-            else:
-                following = replace(gap, after=reply.after, through=reply.through, events=reply.events, sample=[])
-                current = gaps.update(connection, following, progress=reply.after != gap.after)
-            # A late consumer asks only for retained events. An unverified gap is reported only on evidence.
-            if (
-                current
-                and reply.expired
-                and (gap.cause == "restored" or (gap.cause, reply.expired) == ("unverified", "certain"))
-            ):
-                gaps.expire(connection, gap, reply.retained_since)
+        gaps, expired = self._ledger.gaps, None
+        # A late consumer asks only for retained events. An unverified gap is reported only on evidence.
+        if reply.expired and (gap.cause == "restored" or (gap.cause, reply.expired) == ("unverified", "certain")):
+            expired = ExpiredRange(gap.after, reply.retained_since)
+        if reply.done:
+            current = gaps.close(connection, gap, expired)
+        else:
+            following = replace(gap, after=reply.after, through=reply.through, events=reply.events, sample=[])
+            current = gaps.update(connection, following, progress=reply.after != gap.after, expired=expired)
         if current and reply.done and gap.cause != "unverified":
             _log.info(
                 "consumer %s has finished the backfill of stream %s",

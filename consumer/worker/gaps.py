@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
+import psycopg
+
 from consumer.ledger import Connection, Ledger
 from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
@@ -20,7 +22,6 @@ from consumer.worker.backfill import Backfiller, request_for
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
-from outbox.postgres import isolation
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.transport import streams_of
@@ -105,6 +106,8 @@ class GapTracker:
                     self._ledger.gaps.start_clock(connection, gap)
                     self._log_unusable(gap, error)
                     continue
+                except psycopg.errors.LockNotAvailable:  # the holder may be frozen, so keep consuming
+                    wait, served = _IDLE_SECONDS, False
                 delay = min(delay, wait)
                 # Order.KEY waits for a relay that is known to exist, however long it takes.
                 must_wait = self._consumer.has_key_order and gap.idle_seconds is not None
@@ -123,9 +126,7 @@ class GapTracker:
             if gap.state != "skipped":
                 continue
             if self._consumer.start == "earliest":
-                with isolation.transaction(connection):
-                    if gaps.close(connection, gap):
-                        gaps.open(connection, gap.stream, None, "late")
+                gaps.reopen_skipped(connection, gap)
                 changed = True
             elif gap.sample and not gaps.unprocessed(connection, gap.sample):  # they were replayed
                 gaps.close(connection, gap)
