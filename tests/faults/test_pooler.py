@@ -342,6 +342,8 @@ def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
     code, output = command(harness, "outbox", "replay", "--topic", TOPIC, "--yes")
     assert (code, "30" in output.splitlines()[-1]) == (0, True)
     assert harness.length() == 60
+    # A replayed entry that is still undelivered would restore the rows that are deleted below.
+    eventually(lambda: [(g["lag"], g["pending"]) for g in harness.redis.xinfo_groups(harness.key())] == [(0, 0)])
     code, output = command(harness, "consumer", "reconcile", target, "--grace", "0", "--json")
     assert (code, json.loads(output)["compared"], json.loads(output)["missing"]) == (0, 30, [])
     harness.db.execute("DELETE FROM public.processed_messages WHERE event_id = %s", (ids[3],))
