@@ -14,11 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
-from typer.testing import CliRunner
 
 from consumer.cli import app
 from docs.site import reference
@@ -26,7 +24,7 @@ from outbox.cli import app as outbox_app
 from outbox.doctor import examine
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
-from tests.support import forkserver
+from tests.support import cached_cli, forkserver
 from tests.support.snippets import PAGES, ROOT, shown
 from tests.support.waiting import eventually
 
@@ -166,7 +164,7 @@ def test_generated_reference_is_current() -> None:
 )
 def test_command_has_help(command: str) -> None:
     package, *rest = command.split()
-    result = CliRunner().invoke({"outbox": outbox_app, "consumer": app}[package], [*rest, "--help"])
+    result = cached_cli.invoke({"outbox": outbox_app, "consumer": app}[package], [*rest, "--help"])
     assert (result.exit_code, "Usage" in result.stdout) == (0, True)
 
 
@@ -191,7 +189,7 @@ def test_documented_fault_injection_options_exist(module: str, heading: str) -> 
 
 def test_dead_letter_commands_match_their_page() -> None:
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
-    group: Any = typer.main.get_command(app)
+    group: Any = cached_cli.get_command(app)
     dead = group.commands["dead"]
     assert set(re.findall(r"consumer dead (\w+)", page)) == dead.commands.keys()
     commands = {"waiting": group.commands["waiting"], "status": group.commands["status"], **dead.commands}
@@ -203,7 +201,7 @@ def test_dead_letter_commands_match_their_page() -> None:
 
 def test_job_commands_match_their_page() -> None:
     page = (ROOT / "docs/how-to/jobs.md").read_text().partition("## Commands")[2].partition("\n## ")[0]
-    group: Any = typer.main.get_command(app)
+    group: Any = cached_cli.get_command(app)
     jobs = group.commands["jobs"].commands
     assert set(re.findall(r"`consumer jobs (\w+) [A-Z]", page)) == jobs.keys()
     for name, arguments in re.findall(r"`consumer jobs (\w+) ([A-Z ]+)`", page):

@@ -22,7 +22,6 @@ import pytest
 from click.testing import Result
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session, sessionmaker
-from typer.testing import CliRunner
 
 import consumer.cli
 import outbox.cli
@@ -34,6 +33,7 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamInfo
+from tests.support import cached_cli
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -218,7 +218,7 @@ def test_producer_and_consumer_use_separate_databases(
         words = shlex.split(line)
         variables = dict(word.split("=", 1) for word in words if re.match("[A-Z_]+=", word))
         app = {"outbox": outbox.cli.app, "consumer": consumer.cli.app}[words[len(variables)]]
-        result = CliRunner().invoke(app, words[len(variables) + 1 :], env=variables)
+        result = cached_cli.invoke(app, words[len(variables) + 1 :], env=variables)
         assert result.exit_code == 0, result.output
         return result
 

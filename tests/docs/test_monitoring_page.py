@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from rich.console import Console
-from typer.testing import CliRunner
 
 from consumer import Consumer, Reject
 from consumer.settings import ConsumerSettings
@@ -23,6 +22,7 @@ from outbox.operations.problems import consumer_problems
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus, FailureSummary
+from tests.support import cached_cli
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.snippets import shown
 
@@ -112,7 +112,7 @@ def test_trace_sample_matches_the_output(database_url: str, redis_url: str, pref
         worker.run_once()
         worker.close()
     environment = {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
-    output = (
-        CliRunner().invoke(app, ["trace", event_id], env=environment).stdout.replace(Path(__file__).name, "handlers.py")
+    output = cached_cli.invoke(app, ["trace", event_id], env=environment).stdout.replace(
+        Path(__file__).name, "handlers.py"
     )
     assert VARIABLE.sub("0", output) == VARIABLE.sub("0", shown(PAGE, "trace"))

@@ -12,7 +12,6 @@ import psycopg
 import pytest
 import redis
 from psycopg import sql
-from typer.testing import CliRunner
 
 import consumer.cli
 import outbox.cli
@@ -20,6 +19,7 @@ from consumer import Consumer, Envelope, Reject
 from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
+from tests.support import cached_cli
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 
@@ -37,7 +37,7 @@ def environment(database_url: str, redis_url: str, prefix: str, monkeypatch: pyt
 
 def run_command(line: str) -> None:
     program, *arguments = shlex.split(line.removeprefix("$ "))
-    result = CliRunner().invoke({"outbox": outbox.cli.app, "consumer": consumer.cli.app}[program], arguments)
+    result = cached_cli.invoke({"outbox": outbox.cli.app, "consumer": consumer.cli.app}[program], arguments)
     assert result.exit_code == 0, result.output
 
 

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pydantic
 import pytest
-import typer
 
 import consumer.tables
 import outbox.errors
@@ -24,6 +23,7 @@ from consumer.dashboard.app import create_app
 from consumer.settings import ConsumerSettings
 from outbox.metrics import METRICS
 from outbox.settings import DashboardSettings
+from tests.support import cached_cli
 from tests.support.paths import ROOT
 from tests.support.released_scenario import Scenario
 
@@ -59,7 +59,7 @@ def test_callable_accepts_its_released_parameters(name):
 @pytest.mark.parametrize("name", [name for name in API if ":" not in name])
 def test_command_accepts_its_released_options(name):
     program, *path = name.split()
-    command = typer.main.get_command(pkgutil.resolve_name(f"{program}.cli:app"))
+    command = cached_cli.get_command(pkgutil.resolve_name(f"{program}.cli:app"))
     for word in path:
         command = command.commands[word]
     assert set(API[name]) <= {"--help", *(option for each in command.params for option in each.opts)}

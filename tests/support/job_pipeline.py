@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import psycopg
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from consumer import Consumer, Envelope
 from consumer.cli import app as consumer_app
@@ -17,6 +17,7 @@ from outbox import Job, record
 from outbox.cli import app
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
+from tests.support import cached_cli
 from tests.support.consumer_harness import QueueHarness
 from tests.support.waiting import eventually
 
@@ -59,7 +60,7 @@ class JobPipeline:
 
     def _command(self, target: Any, *command: str) -> Result:
         urls = {"DATABASE_URL": self.queue.database_url, "REDIS_URL": self.queue.redis_url}
-        return CliRunner().invoke(target, command, env=urls)
+        return cached_cli.invoke(target, command, env=urls)
 
 
 def recording_consumer(seen: list[Envelope], **options: Any) -> Consumer:

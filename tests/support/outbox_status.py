@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from outbox.cli import app
+from tests.support import cached_cli
 from tests.support.relay_harness import RelayHarness, drain
 
 GROUP = "wallet"
@@ -17,7 +18,7 @@ def command(harness: RelayHarness, *arguments: str, **environment: str) -> Resul
         "REDIS_URL": harness.redis_url,
         "OUTBOX_KEY_PREFIX": harness.prefix,
     } | environment
-    return CliRunner().invoke(app, arguments, env=server_urls)
+    return cached_cli.invoke(app, arguments, env=server_urls)
 
 
 def publish_and_persist(harness: RelayHarness) -> None:

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 from dotenv import dotenv_values
-from typer.testing import CliRunner
 
 from consumer.cli import app, reloading, services
 from outbox import record
 from outbox.errors import SettingsError
+from tests.support import cached_cli
 from tests.support.consumer_harness import ConsumerHarness, credit
 from tests.support.probing import refusing_port
 from tests.support.process_tree import HANDLERS, effects, send
@@ -50,7 +50,7 @@ def test_reload_lets_the_application_load_its_own_environment(monkeypatch: pytes
     monkeypatch.delenv("REDIS_URL", raising=False)
     monkeypatch.setattr(services, "configure_logging", lambda *_: None)
     monkeypatch.setattr(services, "run_with_reload", lambda arguments, *_: children.append(arguments))
-    assert CliRunner().invoke(app, ["run", "shop:wallet", "--reload"]).exit_code == 0
+    assert cached_cli.invoke(app, ["run", "shop:wallet", "--reload"]).exit_code == 0
     assert [arguments[-1] for arguments in children] == ["shop:wallet"]
 
 

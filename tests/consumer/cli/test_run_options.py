@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app, services
 from outbox.errors import SettingsError
+from tests.support import cached_cli
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def without_running(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(*options: str) -> None:
-    result = CliRunner().invoke(app, ["run", "shop:wallet", *options], catch_exceptions=False)
+    result = cached_cli.invoke(app, ["run", "shop:wallet", *options], catch_exceptions=False)
     assert result.exit_code == 0, result.output
 
 

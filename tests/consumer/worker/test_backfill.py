@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app
@@ -28,6 +27,7 @@ from outbox.store import Store
 from outbox.telemetry import OpenGaps
 from outbox.transport import MemoryTransport, Router, streams_of
 from outbox.transport.redis import acl
+from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC
@@ -71,7 +71,7 @@ def flush(site: BackfillHarness) -> None:
 
 
 def command(*arguments: str) -> Any:
-    result = CliRunner().invoke(app, [*arguments, "--json"], catch_exceptions=False)
+    result = cached_cli.invoke(app, [*arguments, "--json"], catch_exceptions=False)
     return json.loads(result.stdout)
 
 

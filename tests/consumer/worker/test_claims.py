@@ -15,11 +15,11 @@ from functools import partial
 
 import psycopg
 import pytest
-from typer.testing import CliRunner
 
 from outbox import record
 from outbox.cli import app
 from pytest_outbox import missing
+from tests.support import cached_cli
 from tests.support.consumer_harness import (
     KEY,
     ConsumerHarness,
@@ -160,7 +160,7 @@ def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_process
     process.kill()
     eventually(lambda: site.redis.xpending_range(KEY, "ledger", "-", "+", 1, idle=round(idle_seconds * 1000)))
     urls = {"DATABASE_URL": site.database_url, "REDIS_URL": site.redis_url}
-    status = CliRunner().invoke(app, ["status", "--json"], env=urls)
+    status = cached_cli.invoke(app, ["status", "--json"], env=urls)
     (stream,) = json.loads(status.stdout)["streams"]
     (group,) = stream["groups"]
     assert (group["name"], group["pending"], group["unacknowledged"]) == ("ledger", 1, 1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app
@@ -16,6 +15,7 @@ from consumer.settings import ConsumerSettings
 from outbox.errors import DatabaseUnavailable
 from outbox.operations import detailed_overview
 from outbox.operations.problems import problems
+from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
 from tests.support.waiting import eventually
@@ -162,7 +162,7 @@ def test_only_a_long_conflict_needs_an_operator(scene, lasted, is_permanent):
 
 
 def adopt(scene, database):
-    return CliRunner().invoke(
+    return cached_cli.invoke(
         app, ["adopt", "ledger", "--yes"], env={"DATABASE_URL": database.url, "REDIS_URL": scene.outbox.redis_url}
     )
 

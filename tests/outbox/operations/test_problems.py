@@ -14,7 +14,7 @@ import psycopg
 import pytest
 import redis
 from psycopg.rows import dict_row
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from consumer import Consumer, Reject
 from consumer.cli.application import app as consumer_cli
@@ -36,6 +36,7 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
+from tests.support import cached_cli
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.probing import refusing_port
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -88,7 +89,7 @@ def levels(findings: list[Finding]) -> dict[str, str]:
 
 def run(harness: RelayHarness, *arguments: str, app: Any = outbox_cli, **environment: str) -> Result:
     urls = {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url, "OUTBOX_KEY_PREFIX": harness.prefix}
-    return CliRunner().invoke(app, list(arguments), env=urls | environment)
+    return cached_cli.invoke(app, list(arguments), env=urls | environment)
 
 
 def age_batches(harness: RelayHarness) -> None:

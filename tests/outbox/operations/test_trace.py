@@ -7,7 +7,7 @@ import uuid
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from consumer import Consumer, Reject
 from consumer.settings import ConsumerSettings
@@ -16,6 +16,7 @@ from outbox import Event
 from outbox.cli import app, completion
 from outbox.operations.trace import Trace, newest_events, trace
 from outbox.transport import ListTransport
+from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
 ABSENT = uuid.UUID("0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11")
@@ -28,7 +29,7 @@ def trace_event(harness: RelayHarness, event_id: str, **options: Any) -> Trace:
 def run(harness: RelayHarness, *words: str) -> Result:
     """The command, in this process."""
     where = {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url, "OUTBOX_KEY_PREFIX": harness.prefix}
-    return CliRunner().invoke(app, ["trace", *words], env=where)
+    return cached_cli.invoke(app, ["trace", *words], env=where)
 
 
 def states(found: Trace) -> list[tuple[str, str]]:

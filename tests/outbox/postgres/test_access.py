@@ -8,7 +8,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app as consumer_app
@@ -19,6 +18,7 @@ from outbox import doctor
 from outbox.cli import app
 from outbox.postgres.partitions import Partitions
 from outbox.settings import RelaySettings
+from tests.support import cached_cli
 
 
 class Site:
@@ -38,7 +38,7 @@ class Site:
             self.db.execute(f'ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON {kind} TO "{role}"')
 
     def run(self, *arguments: str) -> list[Any]:
-        results = [CliRunner().invoke(cli, arguments, env={"DATABASE_URL": self.url}) for cli in (app, consumer_app)]
+        results = [cached_cli.invoke(cli, arguments, env={"DATABASE_URL": self.url}) for cli in (app, consumer_app)]
         assert [result.exit_code for result in results] == [0, 0], [result.exception for result in results]
         return results
 

@@ -14,7 +14,6 @@ import psycopg
 import pytest
 from psycopg import sql
 from sqlalchemy import create_engine
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app as consumer_app
@@ -28,6 +27,7 @@ from outbox.embedded import PostgresServer, postgres_servers
 from outbox.metrics import Metrics
 from outbox.postgres import schema
 from outbox.store import Store
+from tests.support import cached_cli
 from tests.support.partitions import age, relay
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, clerk, drain, ledger
 
@@ -51,7 +51,7 @@ class RoleEnvironment(RelayHarness):
 
     def make_roles(self) -> None:
         for command in (app, consumer_app):
-            made = CliRunner().invoke(command, ["roles", "--prefix", self.name])
+            made = cached_cli.invoke(command, ["roles", "--prefix", self.name])
             assert made.exit_code == 0, made.output
             self.db.execute(made.stdout)
 
@@ -74,7 +74,7 @@ class RoleEnvironment(RelayHarness):
     def run(self, login: str, command: Any, *arguments: str) -> int:
         """Run a command as a user and return its exit code. Output is shown on failure."""
         environment = {"DATABASE_URL": self.url(login), "REDIS_URL": self.redis_url, "OUTBOX_KEY_PREFIX": self.prefix}
-        ended = CliRunner().invoke(command, arguments, env=environment)
+        ended = cached_cli.invoke(command, arguments, env=environment)
         print(login, *arguments, ended.output, ended.exception)
         return ended.exit_code
 
@@ -291,7 +291,7 @@ def test_database_owner_can_create_roles_and_still_migrate(
     with psycopg.connect(url.geturl(), autocommit=True) as dba:
         dba.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         for command in (app, consumer_app) * 2:
-            dba.execute(CliRunner().invoke(command, ["roles", "--schema", name]).stdout)
+            dba.execute(cached_cli.invoke(command, ["roles", "--schema", name]).stdout)
         superuser_notices = [notice for notice in notices if notice and "superuser" in notice]
         assert len(superuser_notices) == (0 if dba.info.server_version < 160000 else 10)
         table = sql.Identifier(name, "outbox")
@@ -309,6 +309,6 @@ def test_database_owner_can_create_roles_and_still_migrate(
 
 @pytest.mark.parametrize("prefix", ["a b", 'a"; DROP TABLE x; --', "pg_mine", "Outbox", "", "a" * 60])
 def test_o_94_invalid_role_prefixes_are_rejected(prefix: str) -> None:
-    made = CliRunner().invoke(app, ["roles", "--prefix", prefix])
+    made = cached_cli.invoke(app, ["roles", "--prefix", prefix])
     assert made.exit_code != 0
     assert made.stdout == ""

@@ -12,7 +12,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from typer.testing import CliRunner
 
 from outbox import doctor, operations
 from outbox.cli import app
@@ -21,6 +20,7 @@ from outbox.errors import AlreadySealed, StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.store import BEGINNING, Batch, Group, Store, Window, moves
 from pytest_outbox import missing, new_database, started
+from tests.support import cached_cli
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -289,7 +289,7 @@ def test_status_and_doctor_report_the_move_until_adoption(move: Move) -> None:
     def report() -> tuple[int, bool, bool]:
         return (
             operations.status(new.settings()).unpublished,
-            "was moved" in CliRunner().invoke(app, ["status"], env=environment).output,
+            "was moved" in cached_cli.invoke(app, ["status"], env=environment).output,
             any("was moved" in finding.what for finding in doctor.examine(new.settings())),
         )
 

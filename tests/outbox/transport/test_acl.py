@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 
 import pytest
 import redis
-from typer.testing import CliRunner
 
 from consumer import Consumer
 from consumer.cli import app as consumer_app
@@ -28,6 +27,7 @@ from outbox.embedded import ValkeyServer
 from outbox.metrics import Metrics
 from outbox.transport.redis import acl
 from pytest_outbox import missing
+from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, RelayHarness, clerk, drain, ledger
 from tests.support.snippets import shown
 from tests.support.versions import each_server
@@ -38,7 +38,7 @@ PERMISSION_FINDINGS = {"redis-rights", "redis-protocol", "redis-info"}
 
 def generated_commands(*arguments: str, **environment: str) -> list[list[str]]:
     """Return the generated commands as argument lists."""
-    done = CliRunner().invoke(app, ["acl", *arguments], env=environment)
+    done = cached_cli.invoke(app, ["acl", *arguments], env=environment)
     assert done.exit_code == 0, done.output
     return [line.split() for line in done.stdout.splitlines()]
 
@@ -73,7 +73,7 @@ def test_generated_users_are_denied_no_required_command(
 
         def run(role: str, command: Any, *arguments: str) -> str:
             environment = {"DATABASE_URL": database_url, "REDIS_URL": url(role), "OUTBOX_KEY_PREFIX": "shop:"}
-            done = CliRunner().invoke(command, arguments, env=environment)
+            done = cached_cli.invoke(command, arguments, env=environment)
             assert done.exit_code == 0, (role, arguments, done.output)
             return done.output
 
@@ -208,6 +208,6 @@ def test_passwords_are_preserved(own_valkey: Callable[..., ValkeyServer]) -> Non
 
 @pytest.mark.parametrize("arguments", [["a b"], ["{a}"], ["*"], ["--prefix", "a b"], ["queue/a:b"]])
 def test_o_94_names_that_inject_rules_are_rejected(arguments: list[str]) -> None:
-    done = CliRunner().invoke(app, ["acl", *arguments])
+    done = cached_cli.invoke(app, ["acl", *arguments])
     assert done.exit_code != 0
     assert done.stdout == ""
