@@ -80,6 +80,7 @@ def actions(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [getattr(entry, "action", "") for entry in caplog.records]
 
 
+@pytest.mark.long
 def test_fastapi_lifespan_applies_events_and_can_be_entered_again(shop: Shop) -> None:
     services = shop.services()
     shop.gate.set()

@@ -112,6 +112,7 @@ def sessions(outbox_engine: Engine) -> sessionmaker[Session]:
     return sessionmaker(outbox_engine)
 
 
+@pytest.mark.long
 def test_migration_from_existing_outbox_applies_each_event_once(
     outbox_engine: Engine, sessions: sessionmaker[Session], outbox_run: Callable[..., Counter[str]]
 ) -> None:

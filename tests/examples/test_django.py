@@ -34,6 +34,7 @@ def test_migrations_create_all_tables(empty_database_url: str) -> None:
         connection.execute("SELECT FROM processed_messages, message_failures, outbox, outbox_pause")
 
 
+@pytest.mark.long
 def test_each_order_is_added_to_the_total_once(
     django_database_url: str, outbox_run: Callable[..., Counter[str]]
 ) -> None:

@@ -181,6 +181,7 @@ def payout_requested() -> Event:
     return Event(topic="payouts", type="payout.requested", key="a1", payload={"amount_halala": 4950})
 
 
+@pytest.mark.long
 def test_receipt_is_sent_once_despite_redis_data_loss(deployment: Deployment, mailbox: Mailbox) -> None:
     order = order_paid()
     for _ in range(2):  # the second pass handles the messages republished after the data loss
@@ -223,6 +224,7 @@ def test_failed_attempt_rolls_back_its_receipt_job(deployment: Deployment) -> No
     assert deployment.scalar("SELECT count(*) FROM outbox WHERE topic = 'queue/mail'") == 1
 
 
+@pytest.mark.long
 def test_derived_job_id_is_equal_across_databases(
     deployment: Deployment, new_database_url: Callable[[], str], redis_url: str, prefix: str
 ) -> None:
@@ -242,6 +244,7 @@ def test_derived_job_id_is_equal_across_databases(
     assert found == [uuid.uuid5(order.id, "receipt")] * 2
 
 
+@pytest.mark.long
 def test_unknown_mailbox_is_dead_lettered_and_busy_mailbox_is_retried(deployment: Deployment, mailbox: Mailbox) -> None:
     mailbox.refused = {"no@example.com": "550 no such mailbox", "busy@example.com": "450 later"}
     deployment.publish(*(receipt(to) for to in ("no@example.com", "busy@example.com", "ali@example.com")))
@@ -270,6 +273,7 @@ def test_unconfirmed_email_is_resent_with_the_same_message_id(deployment: Deploy
     assert len({message["Message-ID"] for message in mailbox.messages}) == 1
 
 
+@pytest.mark.long
 def test_idempotency_key_prevents_second_charge_after_crash(deployment: Deployment, payments: PaymentApi) -> None:
     deployment.publish(charge_job())
     payments.blocker.phase = "after"
@@ -343,6 +347,7 @@ def test_at_most_once_retries_refused_connection(
     assert deployment.scalar("SELECT status FROM effects_payouts") == "paid"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("consumer", "payouts", "status"),
     [("at_least_once", 2, "paid"), ("at_most_once", 1, "unknown"), ("check_first", 1, "paid")],

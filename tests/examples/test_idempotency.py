@@ -122,6 +122,7 @@ def test_repeated_request_replays_the_response(service: Service) -> None:
     assert (service.balances, service.events) == ({"w1": 20000, "w2": 5000}, 3)
 
 
+@pytest.mark.long
 def test_concurrent_requests_credit_once_and_receive_equal_responses(service: Service) -> None:
     with ThreadPoolExecutor(5) as pool:
         with service.wallets_locked():

@@ -88,6 +88,7 @@ def test_demo_cleans_up_external_servers(
         assert connection.execute("SELECT to_regclass('wallet')").fetchone() == (None,)
 
 
+@pytest.mark.long
 def test_without_the_ledger_the_demo_fails(
     database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -88,6 +88,7 @@ def test_o_05_wrong_key_type_delays_only_its_stream_and_preserves_order(harness:
     assert harness.dead() == 0
 
 
+@pytest.mark.long
 def test_o_24_relay_republishes_after_redis_restarts_empty(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -98,6 +98,7 @@ def test_o_64_jobs_without_data_cause_no_blocking_or_busy_loop(queue: QueueHarne
     assert queue.statuses() == {"completed": 50, "failed": 200}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("delay", [0, 1800])
 def test_repair_terminates_when_it_republishes_a_job_that_is_still_queued(pipeline: JobPipeline, delay: int) -> None:
     """The job's data and the batch index are lost while no worker runs."""

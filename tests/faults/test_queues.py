@@ -75,6 +75,7 @@ def test_o_68_o_72_payloads_and_results_are_preserved_exactly(pipeline: JobPipel
     assert exact.result == b"[9007199254740993,9223372036854775807,-1,1208925819614629174706176]"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("process_time_zone")
 def test_o_71_delays_are_independent_of_time_zones(pipeline: JobPipeline) -> None:
     """The process and PostgreSQL use different time zones. A requeued dead letter keeps its `run_at`."""
@@ -128,6 +129,7 @@ def test_o_71_delays_are_independent_of_time_zones(pipeline: JobPipeline) -> Non
     assert {job.id: job.run_at for job in seen} == {job.id: job.run_at for job in submitted} | {by_sql[0]: at}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(25, func_only=True)  # shorter than the longest allowed block_seconds
 def test_enqueue_wakes_an_idle_worker(pipeline: JobPipeline) -> None:
     seen: list[Envelope] = []

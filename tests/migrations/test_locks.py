@@ -71,6 +71,7 @@ def migrate_to_first_revision(url: str) -> None:
         alembic.command.upgrade(config, "outbox_0001")
 
 
+@pytest.mark.long
 def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         insert(connection, 20_000)

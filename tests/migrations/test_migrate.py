@@ -183,6 +183,7 @@ def test_migrating_again_changes_nothing(database_url: str) -> None:
         assert connection.execute("SELECT count(*) FROM outbox").fetchone() == (1,)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["public", "Tenant é"])
 def test_sql_script_creates_the_same_tables(
     empty_database_url: str, postgres_url: str, name: str, database_url: str
@@ -232,6 +233,7 @@ def test_newer_compatible_schema_is_accepted_unchanged(database_url: str) -> Non
         assert connection.execute("SELECT version_num FROM outbox_schema_version").fetchall() == [("outbox_0999",)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["public", "Odd é"])
 def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], str], name: str) -> None:
     """Covers an empty database, an older revision and a rollback."""

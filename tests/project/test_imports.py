@@ -9,6 +9,7 @@ import pytest
 from tests.support.paths import ROOT
 
 
+@pytest.mark.long
 def test_outbox_command_does_not_import_sqlalchemy() -> None:
     """The relay does not need SQLAlchemy, which would take a third of its startup time."""
     program = "import sys, outbox.cli, consumer.extension; sys.exit('sqlalchemy' in sys.modules or not outbox.record)"

@@ -88,6 +88,7 @@ def test_logger_names_do_not_depend_on_the_module_layout(sources):
     assert not any("getLogger(__name__)" in source for source in sources)
 
 
+@pytest.mark.long
 def test_released_log_actions_exist(sources):
     nodes = (node for source in sources for node in ast.walk(ast.parse(source)))
     assert set(NAMES["log_actions"]) - {node.value for node in nodes if isinstance(node, ast.Constant)} == set()

@@ -91,6 +91,7 @@ def test_requeue_keeps_the_order_and_is_idempotent(cli: DeadLetterCommands) -> N
     assert len(cli.waiting()) == 450
 
 
+@pytest.mark.long
 def test_requeue_skips_events_that_could_be_applied_twice(cli: DeadLetterCommands) -> None:
     applied, stale, waits, purged, twice, held = ids(6)
     letters = {
@@ -255,6 +256,7 @@ def test_an_interrupted_requeue_can_be_resumed(cli: DeadLetterCommands) -> None:
     assert cli.numbers() == []
 
 
+@pytest.mark.long
 def test_past_gap_applies_only_to_the_first_version_of_each_key(cli: DeadLetterCommands) -> None:
     """A later version that ran before it would make it stale."""
     numbers = {

@@ -7,6 +7,8 @@ import json
 import uuid
 from pathlib import Path
 
+import pytest
+
 from outbox.errors import OutboxError
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
 
@@ -66,6 +68,7 @@ def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
     assert cli.run("dead", "list", NAME, "--limit", "3").stderr == ""
 
 
+@pytest.mark.long
 def test_list_applies_its_limit_and_explains_empty_results(cli: DeadLetterCommands) -> None:
     assert cli.json("dead", "list", "walet") == []
     assert "walet is not registered" in cli.run("dead", "list", "walet").stderr

@@ -24,6 +24,7 @@ from tests.support.job_commands import JobCommands, drain_queue, mailer
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_jobs_are_listed_by_status_without_payloads(jobs: JobCommands, worker: Worker) -> None:
     completed, waits, dead = jobs.job(), jobs.job("fails"), jobs.job("rejected")
     drain_queue(jobs, worker)
@@ -87,6 +88,7 @@ def test_a_long_queue_is_listed_completely(jobs: JobCommands) -> None:
     assert len(jobs.output("list", "mail").splitlines()) == 100
 
 
+@pytest.mark.long
 def test_show_prints_job_payloads_only_on_request(jobs: JobCommands, worker: Worker) -> None:
     completed, waits, dead = jobs.job(), jobs.job("fails"), jobs.job("rejected")
     drain_queue(jobs, worker)
@@ -132,6 +134,7 @@ def test_show_prints_job_payloads_only_on_request(jobs: JobCommands, worker: Wor
     assert jobs.json("show", "mail", completed, "--payload")[0]["redis"]["result"] == {"answer": "s3cret"}
 
 
+@pytest.mark.long
 def test_unknown_names_and_ids_are_rejected_with_suggestions(jobs: JobCommands, worker: Worker) -> None:
     known = jobs.job("rejected")
     drain_queue(jobs, worker)
@@ -162,6 +165,7 @@ def test_postgresql_state_is_shown_while_redis_is_unavailable(jobs: JobCommands,
     assert jobs.run(outbox_app, "queues", **unavailable).exit_code == 1
 
 
+@pytest.mark.long
 def test_only_unfinished_jobs_are_cancelled(jobs: JobCommands, worker: Worker) -> None:
     done, waits, dead = jobs.job(), jobs.job("fails"), jobs.job("rejected")
     drain_queue(jobs, worker)
@@ -258,6 +262,7 @@ def test_a_consumer_without_handlers_allows_cancelling_in_an_unopened_queue(
     assert {each["before"] for each in jobs.json("cancel", "reporter", ready, delayed)} == {"waiting", "delayed"}
 
 
+@pytest.mark.long
 def test_dead_lettered_jobs_are_requeued(jobs: JobCommands, worker: Worker) -> None:
     dead, other, waits = jobs.job("rejected"), jobs.job("rejected"), jobs.job("fails")
     drain_queue(jobs, worker)

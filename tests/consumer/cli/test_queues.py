@@ -18,6 +18,7 @@ from tests.support.job_commands import JobCommands, drain_queue, mailer
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, worker: Worker) -> None:
     for behaviour in ("done", "done", "fails", "rejected"):
         jobs.job(behaviour)

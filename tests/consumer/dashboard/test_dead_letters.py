@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 import psycopg
+import pytest
 from psycopg.conninfo import make_conninfo
 
 from tests.support.dashboard import (
@@ -17,6 +18,7 @@ from tests.support.dashboard import (
 )
 
 
+@pytest.mark.long
 def test_requeue_and_discard_follow_a_confirmation(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
     page = browser.get("/dead/wallet/").text

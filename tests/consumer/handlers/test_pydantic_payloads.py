@@ -349,6 +349,7 @@ def random_class(pick: random.Random, depth: int) -> tuple[Any, dict[str, Any]]:
     return type("Model", (BaseModel,), namespace | {"model_config": config}), data
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 200), marks=pytest.mark.extended)], ids=str)
 def test_random_types_round_trip(seeds: range) -> None:
     for seed in seeds:

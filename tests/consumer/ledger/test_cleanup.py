@@ -42,6 +42,7 @@ def insert_dead_letter(harness: RelayHarness, receipt: str, days: float, consume
     )
 
 
+@pytest.mark.long
 def test_dead_letters_expire_only_if_configured(harness: RelayHarness) -> None:
     relay(harness)
     harness.write(20)
@@ -85,6 +86,7 @@ def test_partition_size_and_count_follow_the_settings(harness: RelayHarness) -> 
     assert 6 * DAY <= Ledger("ledger").partitions.seconds_ahead(harness.db) <= 8 * DAY
 
 
+@pytest.mark.long
 def test_a_recently_processed_event_with_an_old_id_is_retained(harness: RelayHarness) -> None:
     event_id = aged_id(50)
     harness.write(id=event_id)

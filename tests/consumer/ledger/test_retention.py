@@ -28,6 +28,7 @@ from tests.support.ledger_retention import (
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 
 
+@pytest.mark.long
 def test_rows_are_retained_while_the_outbox_serves_a_lagging_group(harness: RelayHarness) -> None:
     """A group is inactive for longer than the ledger retention; then Redis loses its data."""
     transport = harness.transport()
@@ -71,6 +72,7 @@ def test_versions_are_retained_as_long_as_outbox_events(harness: RelayHarness) -
     assert harness.one("SELECT version FROM public.entity_versions") == 7
 
 
+@pytest.mark.long
 def test_the_outbox_bound_is_refreshed_on_an_idle_topic(harness: RelayHarness) -> None:
     """This includes a stream with no batches left and a stream that Redis has lost."""
     harness.write(1)
@@ -98,6 +100,7 @@ def test_the_outbox_bound_is_refreshed_on_an_idle_topic(harness: RelayHarness) -
     )
 
 
+@pytest.mark.long
 def test_nothing_is_purged_while_the_outbox_bound_is_unknown(harness: RelayHarness) -> None:
     once = apply_old_events(harness, 40)
     harness.db.execute("DELETE FROM public.outbox")
@@ -111,6 +114,7 @@ def test_nothing_is_purged_while_the_outbox_bound_is_unknown(harness: RelayHarne
     assert ledger_rows(harness) == 0, "now it is known"
 
 
+@pytest.mark.long
 def test_outbox_bounds_are_tracked_per_topic(harness: RelayHarness) -> None:
     """One relay is down when Redis loses its data. Its last bound still applies, even in a new process."""
     both = Consumer("both", topics=[TOPIC, "other"])
@@ -130,6 +134,7 @@ def test_outbox_bounds_are_tracked_per_topic(harness: RelayHarness) -> None:
     assert time.time() - queries.retention.needed_since(harness.db, DAY).timestamp() == pytest.approx(30 * DAY, abs=60)
 
 
+@pytest.mark.long
 def test_processes_with_different_topics_retain_each_others_rows(harness: RelayHarness) -> None:
     """Old and new processes of a deployment, or a deployment for each topic."""
     transport = harness.transport()
@@ -189,6 +194,7 @@ def test_the_previous_outbox_bound_is_retained_for_a_margin(harness: RelayHarnes
     assert days(10, later=24 * 2) == 30
 
 
+@pytest.mark.long
 def test_stream_copies_of_purged_events_are_deduplicated(harness: RelayHarness) -> None:
     """After Redis loses data, events republished for a lagging group reach this one too, which reads them last."""
     transport = harness.transport()
@@ -244,6 +250,7 @@ def test_only_the_forget_command_deregisters_a_consumer(harness: RelayHarness, m
     assert ledger_rows(harness) == 0
 
 
+@pytest.mark.long
 def test_a_consumer_with_rejected_settings_purges_nothing(harness: RelayHarness) -> None:
     once = apply_old_events(harness, 3)
     harness.db.execute("""
@@ -269,6 +276,7 @@ def test_retention_is_validated_against_every_lane(harness: RelayHarness) -> Non
     assert harness.one("SELECT count(*) FROM public.consumer_retention") == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topic", ["unpublished", "other"])
 def test_another_consumers_shorter_retention_purges_nothing(harness: RelayHarness, topic: str) -> None:
     """Its topic has never been published, or comes from an outbox with shorter retention."""
@@ -282,6 +290,7 @@ def test_another_consumers_shorter_retention_purges_nothing(harness: RelayHarnes
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_another_consumer_respects_an_inactive_consumers_outbox_bound(harness: RelayHarness) -> None:
     """The other consumer reads a different outbox."""
     harness.transport().open("silent", [TOPIC])

@@ -26,6 +26,7 @@ from tests.support.ledger_retention import (
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
 
+@pytest.mark.long
 def test_a_recreated_group_on_an_idle_topic_receives_no_purged_events(harness: RelayHarness) -> None:
     once = apply_old_events(harness, 40, events=5)
     relay(harness, stream_keep_seconds=0.001)
@@ -40,6 +41,7 @@ def test_a_recreated_group_on_an_idle_topic_receives_no_purged_events(harness: R
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_a_stream_without_batches_is_trimmed(harness: RelayHarness) -> None:
     """Its entries were replayed, or stream retention exceeds outbox retention."""
     once = apply_old_events(harness, 40)

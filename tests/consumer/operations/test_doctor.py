@@ -188,6 +188,7 @@ def test_dead_letters_are_counted_by_reason(harness: RelayHarness) -> None:
     assert re.search("3 .*60 s", found.what)
 
 
+@pytest.mark.long
 def test_many_old_or_overdue_waiting_events_cause_a_warning(harness: RelayHarness) -> None:
     assert check(harness, "waiting-events").level == "ok"
 

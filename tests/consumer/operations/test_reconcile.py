@@ -118,6 +118,7 @@ def test_events_recorded_before_the_period_are_not_extra(
     assert summarize(compare(harness)) == (0, 0, [], [], unrecorded)
 
 
+@pytest.mark.long
 def test_events_purged_from_the_outbox_are_not_extra(harness: RelayHarness) -> None:
     """This holds whether they were applied promptly or long after they were recorded."""
     before, late = harness.write(3), harness.write(2)
@@ -169,6 +170,7 @@ def test_repair_republishes_to_one_consumer_across_two_databases(
         assert json.loads(clean.stdout)["compared"] == 30
 
 
+@pytest.mark.long
 def test_json_includes_every_id(harness: RelayHarness) -> None:
     harness.make_tables()
     ids = harness.write(120)

@@ -113,6 +113,7 @@ def test_an_invalid_payload_is_applied_after_its_type_is_fixed(shop: Shop) -> No
     assert shop.dead() == 0
 
 
+@pytest.mark.long
 def test_o_34_an_unhandled_event_is_requeued_after_its_handler_is_deployed(shop: Shop) -> None:
     shop.broken = False
     first, new, last = shop.write(1) + shop.write(1, type="refunded") + shop.write(1)
@@ -231,6 +232,7 @@ def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop:
     assert dict(outcomes) == {"applied": 110, "dead": 10}
 
 
+@pytest.mark.long
 def test_an_event_discarded_with_forget_is_applied_on_replay(shop: Shop) -> None:
     ids = shop.write(2)
     shop.work(shop.wait_for_dead_letters(2))

@@ -169,6 +169,7 @@ def test_acknowledged_events_survive_a_crash(system: System) -> None:
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 @direct_and_pooled_with(extended="pooled")
 def test_commits_lost_before_the_barrier_run_again(system: System, before: Before) -> None:
     worker = system.worker()
@@ -179,6 +180,7 @@ def test_commits_lost_before_the_barrier_run_again(system: System, before: Befor
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 @pooled
 def test_the_barrier_detects_a_crash_that_leaves_the_connection_open(system: System, before: Before) -> None:
     worker = system.worker()
@@ -202,6 +204,7 @@ def test_nothing_is_acknowledged_while_the_barrier_cannot_run(system: System, be
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 def test_a_stopping_worker_does_not_acknowledge_lost_commits(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)

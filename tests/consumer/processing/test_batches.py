@@ -204,6 +204,7 @@ def test_dead_letter_limit_ignores_old_rows(
     eventually(lambda: worker.run_once() is not None and database.effects == 1)
 
 
+@pytest.mark.long
 def test_retry_backlog_pauses_reading(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

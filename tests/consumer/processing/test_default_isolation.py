@@ -25,6 +25,7 @@ RECORD_LEVELS = """
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("level", "pooled"), [("serializable", True), ("repeatable read", False)])
 def test_only_handlers_keep_the_default(
     database_url: str, own_bouncer: Callable[..., Bouncer], level: str, pooled: bool

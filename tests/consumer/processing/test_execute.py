@@ -320,6 +320,7 @@ def test_other_return_values_are_not_executed(database: Database, engine: sqlalc
     assert database.one("SELECT count(*) FROM public.accounts") == 1
 
 
+@pytest.mark.long
 def test_each_failing_handler_runs_once(database: Database, engine: sqlalchemy.Engine) -> None:
     refusing(database)
     calls = 0

@@ -99,6 +99,7 @@ def test_event_that_loses_its_connection_does_not_block_others(
     assert processor.process(deliveries(entry(), entry())) == [APPLIED, APPLIED]
 
 
+@pytest.mark.long
 def test_event_that_crashes_postgresql_does_not_block_others(
     own_postgres: Callable[..., PostgresServer], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -292,6 +292,7 @@ def test_slow_job_that_loses_its_connection_does_not_block_others(
     )
 
 
+@pytest.mark.long
 def test_jobs_are_claimed_singly_from_multiple_queues(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:

@@ -63,6 +63,7 @@ def test_o_34_unknown_type_is_parked_until_a_deploy(database: Database, start: C
     assert (database.effects, database.waiting, database.dead) == (3, {}, [])
 
 
+@pytest.mark.long
 def test_o_34_unknown_type_is_dead_lettered_after_the_grace_period(
     database: Database, start: Callable[..., Worker]
 ) -> None:

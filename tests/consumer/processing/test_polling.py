@@ -68,6 +68,7 @@ def test_pending_list_is_scanned_at_the_check_interval(database: Database, start
     eventually(lambda: not worker.run_once() and len(transport.scanned_at) > 10)
 
 
+@pytest.mark.long
 def test_slow_scans_are_repeated_less_often(database: Database, start: Callable[..., Worker]) -> None:
     """A 10 ms scan delays the next one by at least 500 ms instead of 20 ms. Reading continues meanwhile."""
     transport = CallRecordingTransport(scan_seconds=0.01)

@@ -297,6 +297,7 @@ def test_jitter_spreads_retries(database: Database, engine: sqlalchemy.Engine) -
     assert max(due) - min(due) > timedelta(seconds=10), "retries must spread over the 25 s jitter range"
 
 
+@pytest.mark.long
 def test_retry_runs_once_when_due_across_processes(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     started: list[float] = []

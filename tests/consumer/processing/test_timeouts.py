@@ -301,6 +301,7 @@ def test_discarded_interrupt_is_raised_again(
     assert isinstance(caught.value.__cause__, _Interrupt)
 
 
+@pytest.mark.long
 def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClock) -> None:
     cleaned_up: list[str] = []
 

@@ -230,6 +230,7 @@ def test_children_exit_when_the_supervisor_is_killed(site: ConsumerHarness) -> N
     eventually(lambda: site.redis.xinfo_consumers(KEY, "ledger") == [])  # they shut down cleanly
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [("--processes", "3"), ("--threads", "3")], ids=lambda options: options[0][2:])
 def test_fatal_error_stops_all_processes(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     send(site, "credited")

@@ -170,6 +170,7 @@ def scenario(name: str) -> list[Event]:
     return made
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [

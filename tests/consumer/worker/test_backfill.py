@@ -169,6 +169,7 @@ def backfill_lanes(site: BackfillHarness) -> None:
     assert sorted(site.applied()) == sorted(ids)
 
 
+@pytest.mark.long
 def test_backfill_needs_only_the_generated_acl(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     with BackfillHarness(database_url, server.url) as site:
@@ -211,6 +212,7 @@ def test_nothing_is_backfilled_while_redis_is_low_on_memory(
     assert site.applied() == ids
 
 
+@pytest.mark.long
 def test_position_of_another_outbox_starts_at_the_beginning(site: BackfillHarness) -> None:
     ids, _ = restored(site)
     site.open_gap("5/5:00000000", "restored")
@@ -219,6 +221,7 @@ def test_position_of_another_outbox_starts_at_the_beginning(site: BackfillHarnes
     assert site.applied() == ids
 
 
+@pytest.mark.long
 def test_unverified_gap_is_quiet_if_nothing_is_missing(site: BackfillHarness, caplog: pytest.LogCaptureFixture) -> None:
     site.start_relay()
     ids = site.deliver(12)
@@ -246,6 +249,7 @@ def test_unverified_gap_is_refilled_if_events_are_missing(
     assert warnings(caplog) == ["gap_backfilling"]
 
 
+@pytest.mark.long
 def test_without_a_reply_new_events_resume_and_the_gap_is_reported(
     site: BackfillHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -329,6 +333,7 @@ def test_finished_jobs_reach_the_on_dead_callback(site: BackfillHarness) -> None
     assert (sorted(seen), site.applied()) == ([(job_id, "restored") for job_id in sorted(lost)], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_lost", [False, True])
 def test_start_earliest_backfills_a_new_consumer_in_order(
     site: BackfillHarness, redis_lost: bool, caplog: pytest.LogCaptureFixture
@@ -400,6 +405,7 @@ def test_registered_consumer_is_not_late(site: BackfillHarness) -> None:
     assert not site.gaps()
 
 
+@pytest.mark.long
 def test_malformed_requests_are_ignored(site: BackfillHarness) -> None:
     ids, _ = restored(site)
     site.redis.hset(f"{site.key()}:backfill", mapping={"ledger": b"\xc1", "other": b"\x80", b"\xff}": b""})

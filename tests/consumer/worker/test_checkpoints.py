@@ -37,6 +37,7 @@ def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
     assert (scene.production.gaps(), actions(caplog)) == ([], set())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [ledger, clerk], ids=["events", "jobs"])
 def test_copy_is_refused_while_production_is_active(scenes, consumer, caplog):
     scene = scenes(consumer=consumer)
@@ -76,6 +77,7 @@ def test_restored_database_does_not_wait_for_a_worker_that_has_stopped(scene, ca
     assert "database_restored" in actions(caplog)
 
 
+@pytest.mark.long
 def test_rolling_restart_opens_no_gap_and_leaves_no_old_checkpoints(scene, caplog):
     old = scene.worker()
     for _ in range(3):

@@ -119,6 +119,7 @@ def test_concurrent_worker(shop: Deployment) -> None:
     assert sorted(seen) == [(n, 1) for n in range(10)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 2])
 def test_key_order_holds_through_a_pause_and_failures(
     shop: Deployment, monkeypatch: pytest.MonkeyPatch, concurrency: int

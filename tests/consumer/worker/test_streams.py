@@ -315,6 +315,7 @@ def test_o_69_binary_values_do_not_affect_other_entries(
 # --- lanes ---
 
 
+@pytest.mark.long
 def test_a_topic_over_several_lanes(site: StreamHarness) -> None:
     keys = [f"k{n}" for n in range(24)]
     lanes = {stream_of(TOPIC, key, 4) for key in keys}

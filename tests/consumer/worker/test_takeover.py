@@ -35,6 +35,7 @@ def test_restored_database_is_refilled_once_the_previous_workers_are_inactive(sc
     assert len(scene.writers()) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("idle", [True, False], ids=["found by the check", "found before an acknowledgement"])
 def test_running_worker_takes_over_immediately_when_its_database_reverts(scene, idle):
     worker, sibling = scene.worker(), scene.worker()
@@ -59,6 +60,7 @@ def test_restore_is_refilled_although_redis_lost_the_checkpoints(scene):
     scene.apply(scene.worker(), 1)
 
 
+@pytest.mark.long
 def test_restore_is_refilled_although_redis_was_restored_to_the_same_time(scenes, own_valkey):
     server = own_valkey(settings={"appendonly": "no"})
     scene = scenes(server.url)
@@ -90,6 +92,7 @@ def test_takeover_is_repeated_after_a_crash_before_the_gap_is_stored(scene, monk
     scene.apply(scene.worker(), 0)
 
 
+@pytest.mark.long
 def test_outcomes_are_verified_if_the_server_changes_before_their_checkpoint(scene, monkeypatch):
     """A pooler switches to a standby that has the previous checkpoint, but not the latest commit."""
     worker = scene.worker()
@@ -106,6 +109,7 @@ def test_outcomes_are_verified_if_the_server_changes_before_their_checkpoint(sce
     scene.apply(worker, 1)
 
 
+@pytest.mark.long
 def test_concurrent_outcomes_are_verified_if_the_server_changes_before_their_settlement(scene, monkeypatch):
     """The periodic check is the first to see the standby, while a finished event waits in the handler pool."""
     worker = scene.worker(concurrency=2)
@@ -124,6 +128,7 @@ def test_concurrent_outcomes_are_verified_if_the_server_changes_before_their_set
     scene.apply(worker, 0)
 
 
+@pytest.mark.long
 def test_identical_copy_yields_and_production_gets_the_events_that_it_took(scene):
     production = scene.worker()
     scene.apply(production, 1)
@@ -173,6 +178,7 @@ def wait_until_the_outbox_has_the_acknowledgements(scene):
     eventually(lambda: scene.relay.run_once() and scene.outbox.one(query))
 
 
+@pytest.mark.long
 def test_doctor_reports_a_copy_and_a_restore(scene):
     def level(database):
         settings = ConsumerSettings(
@@ -223,6 +229,7 @@ def test_unused_topic_is_not_reported_after_a_restore(scene):
     assert (found[TOPIC].condition, found["refunds"]) == ("stalled", None)
 
 
+@pytest.mark.long
 def test_status_fails_while_a_database_is_refused(scene):
     def codes():
         found = detailed_overview(scene.outbox.settings(), redis_seconds=30)

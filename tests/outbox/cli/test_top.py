@@ -99,6 +99,7 @@ def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
     assert termios.tcgetattr(its) == before
 
 
+@pytest.mark.long
 def test_without_a_terminal_it_prints_once(harness: RelayHarness, capsys: pytest.CaptureFixture[str]) -> None:
     harness.write(3)
     top.run(harness.settings(), "public", 1.0)

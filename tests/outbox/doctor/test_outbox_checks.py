@@ -111,6 +111,7 @@ def test_reports_a_topic_without_consumers(harness: RelayHarness) -> None:
     assert finding_for(harness, "topic-unread").level == "ok"
 
 
+@pytest.mark.long
 def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarness, empty_database_url: str) -> None:
     """Covers a stream owned by another outbox, then a later epoch."""
     harness.write(2)

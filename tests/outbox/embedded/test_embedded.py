@@ -263,6 +263,7 @@ def test_every_server_has_a_port_of_its_own(own_server: OwnServer) -> None:
     assert own_server().port != own_server().port
 
 
+@pytest.mark.long
 def test_start_retries_if_the_port_is_taken(own_server: OwnServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         ports = iter([taken.getsockname()[1], embedded.system.random_free_port()])
@@ -280,6 +281,7 @@ def test_a_fixed_port_that_is_taken_is_an_error(own_server: OwnServer) -> None:
         own_server(port=taken.getsockname()[1])
 
 
+@pytest.mark.long
 def test_postgres_settings() -> None:
     with PostgresServer(settings={"work_mem": "7MB"}) as server, psycopg.connect(server.url) as connection:
 
@@ -326,6 +328,7 @@ def test_a_missing_wheel_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> Non
             kind()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in postgres_servers() if name != "postgres18"] or ["other"])
 def test_postgres_of_the_distribution(name: str) -> None:
     if name == "other":

@@ -43,6 +43,7 @@ def runs_code(source: str) -> list[str]:
     return found
 
 
+@pytest.mark.long
 def test_o_93_nothing_in_the_packages_unpickles_or_evaluates() -> None:
     files = [file for package in ("outbox", "consumer", "migrations") for file in (ROOT / package).rglob("*.py")]
     assert len(files) > 10

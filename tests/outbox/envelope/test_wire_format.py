@@ -74,6 +74,7 @@ _events = st.builds(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(_events)
 def test_events_survive_a_round_trip(recorded: Event) -> None:

@@ -62,6 +62,7 @@ def test_every_alert_has_a_runbook_section() -> None:
     assert sections == list(alerts())
 
 
+@pytest.mark.long
 def test_alert_rules_pass_their_promtool_tests(tmp_path: Path) -> None:
     promtool = program("promtool")
 

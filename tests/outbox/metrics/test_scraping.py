@@ -146,6 +146,7 @@ def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) ->
     assert value(relays, "outbox_relay_published_events_total", stream="payments", kind="new") == 50 * restarts
 
 
+@pytest.mark.long
 def test_o_98_dead_letters_and_backlogs_match_the_servers(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -40,6 +40,7 @@ def test_missing_group_is_reported_until_dropped(harness: RelayHarness) -> None:
         drop_group(harness.settings(), "dead")
 
 
+@pytest.mark.long
 def test_drops_a_group_that_exists_only_in_redis(harness: RelayHarness) -> None:
     """A new group, or one with an invalid name, is not persisted but still blocks trimming."""
     harness.write(5)

@@ -86,6 +86,7 @@ def test_pause_survives_a_relay_restart(harness: RelayHarness) -> None:
     eventually(lambda: paused(harness) is None)
 
 
+@pytest.mark.long
 def test_relays_share_persisted_pauses(harness: RelayHarness) -> None:
     """Applies to standby relays too, and to resuming."""
     harness.transport().open(GROUP, [TOPIC])
@@ -130,6 +131,7 @@ def test_pause_applies_even_if_persisting_it_fails(harness: RelayHarness) -> Non
     assert published(harness) > before
 
 
+@pytest.mark.long
 def test_status_reports_a_memory_pause(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey(settings={"maxmemory": "64mb", "maxmemory-policy": "noeviction"})
     with RelayHarness(database_url, server.url) as harness:

@@ -274,6 +274,7 @@ def test_ready_jobs_behind_a_running_job_are_a_warning(harness: RelayHarness) ->
         assert levels(current(harness, max_age_seconds=0.01)) == {"group-behind": "warning"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_database", [False, True])
 def test_misspelt_topic_is_shown_with_a_suggestion(
     harness: RelayHarness, start_worker: StartWorker, request: pytest.FixtureRequest, own_database: bool

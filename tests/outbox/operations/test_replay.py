@@ -46,6 +46,7 @@ def test_rejects_a_stream_owned_by_another_outbox(harness: RelayHarness) -> None
     assert harness.ids() == ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [None, "ledger"])
 def test_splits_oversized_steps_and_fails_on_an_oversized_event(
     database_url: str, own_valkey: Callable[..., ValkeyServer], consumer: str | None
@@ -99,6 +100,7 @@ def test_replays_to_a_single_consumer(harness: RelayHarness) -> None:
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [None, "ledger"])
 def test_inspection_is_bounded_and_preserves_group_progress(harness: RelayHarness, consumer: str | None) -> None:
     """An unbounded scan of replayed entries would block Redis for seconds."""
@@ -156,6 +158,7 @@ def test_events_are_selected(harness: RelayHarness) -> None:
         Selection(since=datetime(2026, 1, 1))
 
 
+@pytest.mark.long
 def test_replay_concurrent_with_a_relay_loses_nothing(harness: RelayHarness) -> None:
     """Each replay step competes with the relay, which is publishing the events recorded after the previous step."""
     ids = harness.write(100, payload={"x": "x" * 200})

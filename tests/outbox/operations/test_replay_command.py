@@ -69,6 +69,7 @@ def test_invalid_consumer_name_is_rejected(name: str) -> None:
         check_consumer(name)
 
 
+@pytest.mark.long
 def test_excludes_events_recorded_during_the_replay(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     """They were not confirmed, and busy producers would keep the replay from finishing."""
     with RelayHarness(database_url, own_valkey().url) as harness:

@@ -279,6 +279,7 @@ def test_detects_loss_of_the_latest_steps(
     assert Counter(harness.ids(replay_stream(TOPIC, "x")))[ids[-1]] == (1 if consumer else 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [None, "x"])
 def test_concurrent_replays_both_complete(
     harness: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture

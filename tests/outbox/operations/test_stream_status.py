@@ -108,6 +108,7 @@ def test_status_counts_dead_letters_and_retries(harness: RelayHarness) -> None:
     assert dead("elsewhere") == {GROUP: None, "other": None}
 
 
+@pytest.mark.long
 def test_status_includes_replay_streams(harness: RelayHarness) -> None:
     transport, side = harness.transport(), replay_stream(TOPIC, GROUP)
     transport.open(GROUP, [TOPIC])

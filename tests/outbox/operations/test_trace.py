@@ -50,6 +50,7 @@ def consume(harness: RelayHarness, handler: Any, topic: str = TOPIC) -> None:
     worker.close()
 
 
+@pytest.mark.long
 def test_traces_each_stage_from_recorded_to_applied(harness: RelayHarness) -> None:
     """At each stage, the last step describes the next one."""
     harness.write(30)
@@ -86,6 +87,7 @@ def test_traces_each_stage_from_recorded_to_applied(harness: RelayHarness) -> No
     assert found.payload == b'{"n":1}'
 
 
+@pytest.mark.long
 def test_reports_failures_with_remedies(harness: RelayHarness) -> None:
     def fail(event: Any, session: Any) -> None:
         raise ValueError("no such wallet")

@@ -103,6 +103,7 @@ def test_anonymous_role_is_reported_and_revoked(site: Site, redis_url: str, pref
     assert (warnings(), site.reported(site.prefix)) == ([], [False, False])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through_group", [False, True])
 def test_application_keeps_its_access_until_an_operator_decides(site: Site, through_group: bool) -> None:
     role = site.role("app", "" if through_group else "LOGIN")

@@ -224,6 +224,7 @@ def test_detached_events_do_not_block_republishing(harness: RelayHarness, caplog
     assert "rows_missing" not in {getattr(r, "action", "") for r in caplog.records}, "nothing may be republished"
 
 
+@pytest.mark.long
 def test_ledger_tolerates_unmanaged_partitions(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """The newest partition is detached. Two are attached: one with another name, one with sub-millisecond bounds."""
     harness.write(3)
@@ -255,6 +256,7 @@ def test_ledger_tolerates_unmanaged_partitions(harness: RelayHarness, caplog: py
     assert harness.one("SELECT to_regclass(%s) IS NOT NULL", f"public.{newest}"), "detached partitions are unchanged"
 
 
+@pytest.mark.long
 def test_a_ledger_without_a_default_partition(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     harness.db.execute("ALTER TABLE public.processed_messages DETACH PARTITION public.processed_messages_default")
     harness.write(3)

@@ -101,6 +101,7 @@ def privilege_findings(findings: list[Finding]) -> dict[str, str]:
 RIGHTS = {"database-rights", "upkeep-rights", "partition-rights", "foreign-partitions", "sessions-hidden"}
 
 
+@pytest.mark.long
 def test_roles_have_sufficient_privileges(role_env: RoleEnvironment) -> None:
     with psycopg.connect(role_env.url("writer1")) as connection:
         ids = role_env.write(20, connection)

@@ -149,6 +149,7 @@ def test_data_loss_is_repaired_during_oversized_batch_backoff(
     assert harness.ids() == ids
 
 
+@pytest.mark.long
 def test_oversized_batch_backoff_scales_with_attempt_duration(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

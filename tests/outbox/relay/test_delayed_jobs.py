@@ -105,6 +105,7 @@ def stored(site: Site, **options: Any) -> uuid.UUID:
     return job_id
 
 
+@pytest.mark.long
 def test_job_blocks_no_cleanup_and_stays_visible(site: Site) -> None:
     job_id = stored(site)
     assert site.outbox("other") == []
@@ -229,6 +230,7 @@ def test_copy_lost_in_a_restore_is_made_again(site: Site, new_epoch: bool) -> No
     assert (site.copies(), site.acked(), site.outbox(QUEUE)) == ({job_id}, 1, [str(job_id)])
 
 
+@pytest.mark.long
 def test_older_redis_dump_regains_the_job(site: Site) -> None:
     stored(site)
     dump = {key: site.redis.dump(key) for key in site.redis.scan_iter(f"{site.key(QUEUE)}:*", count=1000)}
@@ -241,6 +243,7 @@ def test_older_redis_dump_regains_the_job(site: Site) -> None:
     assert site.status(later) == "delayed"
 
 
+@pytest.mark.long
 def test_repeated_id_keeps_the_first_job(site: Site) -> None:
     job_id = stored(site, key="first")
     site.record(days=0, id=job_id, key="second")
@@ -250,6 +253,7 @@ def test_repeated_id_keeps_the_first_job(site: Site) -> None:
     assert (site.work(), site.one("SELECT key FROM public.outbox_delayed")) == ({}, "first")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("redis_lost", "partitioned"), [(False, False), (True, False), (True, True)])
 def test_cancellation_outlasts_the_ledger_retention(site: Site, redis_lost: bool, partitioned: bool) -> None:
     job_id = stored(site, id=aged_id(90))
@@ -267,6 +271,7 @@ def test_cancellation_outlasts_the_ledger_retention(site: Site, redis_lost: bool
     assert (site.work(), site.copies()) == ({}, set())
 
 
+@pytest.mark.long
 def test_job_with_an_old_id_does_not_hold_its_ledger_partition(site: Site) -> None:
     job_id = stored(site, id=aged_id(90))
     site.make_due(job_id)

@@ -79,6 +79,7 @@ def test_unknown_timeline_opens_no_epoch(harness: RelayHarness) -> None:
         harness.db.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.long
 def test_lost_events_are_reported_once_up_to_the_scan_limit(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +133,7 @@ def test_only_events_missing_from_the_outbox_are_reported_lost(
     assert [m for m in seen if isinstance(m, EventsLost)] == [EventsLost(TOPIC, 2)]
 
 
+@pytest.mark.long
 def test_slow_lost_event_scan_does_not_block_publishing(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +175,7 @@ def test_relay_adopts_an_epoch_opened_by_another_relay(harness: RelayHarness) ->
     assert first.run_once() == Counts(sealed=1, published=1)
 
 
+@pytest.mark.long
 def test_stream_of_another_outbox_is_untouched_until_new_epoch(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

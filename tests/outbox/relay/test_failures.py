@@ -37,6 +37,7 @@ def test_wrong_key_type_does_not_block_other_streams(harness: RelayHarness) -> N
     assert any(isinstance(m, StreamBehind) and m.stream == "bad" for m in seen)
 
 
+@pytest.mark.long
 def test_oversized_event_does_not_block_other_streams(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -67,6 +68,7 @@ def test_stream_failure_is_logged_once_per_error_code(harness: RelayHarness, cap
     assert logged == ["WRONGTYPE", "NOPERM"]
 
 
+@pytest.mark.long
 def test_stream_with_exhausted_ids_recovers_after_deletion(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:

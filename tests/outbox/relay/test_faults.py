@@ -212,6 +212,7 @@ def test_sigterm_stops_the_relay_while_redis_hangs(
             server.resume()
 
 
+@pytest.mark.long
 def test_relays_in_threads_race_for_every_batch(harness: RelayHarness) -> None:
     """Four relays poll continuously during writes, and commit order is preserved."""
     done, failures = threading.Event(), []

@@ -114,6 +114,7 @@ def test_new_group_receives_entries_trimmed_after_a_repair(harness: RelayHarness
     assert set(late.take()) == set(ids)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", ["one relay", "two alternating", "another each time"])
 def test_new_events_do_not_interrupt_a_repair(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
     """Republishing takes many time slices, between which relays seal more events or exit."""

@@ -68,6 +68,7 @@ def relay(harness: RelayHarness, **options: object) -> None:
     created.close()
 
 
+@pytest.mark.long
 def test_expired_published_partitions_are_dropped(harness: RelayHarness) -> None:
     fill(harness, 2500)
     relay(harness)
@@ -89,6 +90,7 @@ def test_unexpired_events_are_retained(harness: RelayHarness) -> None:
     assert harness.one("SELECT count(*) FROM public.outbox_batch") == 25
 
 
+@pytest.mark.long
 def test_unacknowledged_events_are_retained(harness: RelayHarness) -> None:
     acknowledge(harness)
     fill(harness, 3500)
@@ -107,6 +109,7 @@ def test_unacknowledged_events_are_retained(harness: RelayHarness) -> None:
     assert harness.one("SELECT min(position) FROM public.outbox") == 3000
 
 
+@pytest.mark.long
 def test_jobs_without_a_consumer_are_retained(harness: RelayHarness) -> None:
     """Redis would have the only copy."""
     fill(harness, 2500)
@@ -124,6 +127,7 @@ def test_jobs_without_a_consumer_are_retained(harness: RelayHarness) -> None:
     lists.close()
 
 
+@pytest.mark.long
 def test_unpublished_events_are_retained(harness: RelayHarness) -> None:
     """A failing stream's rows are interleaved with those of a healthy stream."""
     harness.redis.set(harness.key(), "not a stream")
@@ -142,6 +146,7 @@ def test_unpublished_events_are_retained(harness: RelayHarness) -> None:
     assert harness.one("SELECT min(position) FROM public.outbox") == 2000
 
 
+@pytest.mark.long
 def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(harness: RelayHarness) -> None:
     with harness.connect() as late:
         event = harness.event()
@@ -175,6 +180,7 @@ def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(harness: 
     assert harness.length("late") == 1
 
 
+@pytest.mark.long
 def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
         harness.fill(12_000)
@@ -204,6 +210,7 @@ def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_
         assert scans() == before
 
 
+@pytest.mark.long
 def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarness) -> None:
     fill(harness, 3500)
     relay(harness)

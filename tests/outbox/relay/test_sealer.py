@@ -97,6 +97,7 @@ def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
     assert_all_applied(harness)
 
 
+@pytest.mark.long
 def test_o_02_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
     relay, writer = harness.relay(), harness.connect()
     for _ in range(5):

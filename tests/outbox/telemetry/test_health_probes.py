@@ -62,6 +62,7 @@ def test_o_96_idle_processes_are_healthy(site: ConsumerHarness) -> None:
         probed.wait_for("ok")
 
 
+@pytest.mark.long
 def test_o_96_hung_handler_fails_liveness(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = ProbedProcess(site, *CONSUMER, stall_seconds=SHORT_TIMEOUT, GATE=str(gate))
@@ -77,6 +78,7 @@ def test_o_96_hung_handler_fails_liveness(site: ConsumerHarness) -> None:
     consumer.wait_for("ok")
 
 
+@pytest.mark.long
 @both
 def test_o_96_unloadable_scripts_fail_readiness(site: ConsumerHarness) -> None:
     """Relays and queue workers both depend on Lua scripts."""
@@ -160,6 +162,7 @@ def test_idle_consumer_stays_unready_during_a_database_outage(site: ConsumerHarn
     assert site.output().count("action=consumer_goes_on") == 1
 
 
+@pytest.mark.long
 def test_endpoint_process_reports_all_workers_and_is_restarted(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = ProbedProcess(site, *CONSUMER, "--processes", "2", GATE=str(gate))

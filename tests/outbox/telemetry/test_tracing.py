@@ -339,6 +339,7 @@ def credit(event, connection):
 """
 
 
+@pytest.mark.long
 def test_worker_processes_flush_spans_on_exit(harness: StreamHarness, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     harness.record(*(event() for _ in range(5)))

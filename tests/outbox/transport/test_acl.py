@@ -170,6 +170,7 @@ def test_all_script_commands_are_allowed() -> None:
         assert names <= allowed[role], script.name
 
 
+@pytest.mark.long
 def test_documented_commands_create_users(own_valkey: Callable[..., ValkeyServer], tmp_path: Path) -> None:
     shutil.which("redis-cli") or missing("no redis-cli: apt-get install redis-tools")
     server = own_valkey()

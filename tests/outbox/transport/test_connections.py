@@ -63,6 +63,7 @@ def test_unresponsive_host_leaves_time_for_other_hosts(database_url: str) -> Non
 # --- Unix sockets ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["unix", "unix with a database"])
 def test_a_unix_socket(database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, scheme: str) -> None:
     path = tmp_path / "valkey.sock"
@@ -96,6 +97,7 @@ def test_o_95_sentinel_errors_omit_password(closed_ports: list[int]) -> None:
 # --- TLS ---
 
 
+@pytest.mark.long
 def test_tls(database_url: str, tls_server: Callable[[], str], certificates: Path) -> None:
     address, at = tls_server(), f"{certificates}/"
     client_options = f"ssl_certfile={at}client.crt&ssl_keyfile={at}client.key"
@@ -158,6 +160,7 @@ def assert_permissions_suffice(database_url: str, url: str, client: Any, lanes: 
         assert names == 0, "it may remove its own name"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", each_server(others=pytest.mark.extended))  # test_acl.py covers every server
 def test_generated_permissions_suffice(name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey(name)

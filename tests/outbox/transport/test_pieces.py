@@ -209,6 +209,7 @@ def test_server_limit_is_found_without_config(own_valkey: Callable[..., ValkeySe
         assert target.ids() == ids(*parts)
 
 
+@pytest.mark.long
 def test_batch_larger_than_free_memory_passes_as_consumers_drain_it(
     own_valkey: Callable[..., ValkeyServer], name: str
 ) -> None:

@@ -126,6 +126,7 @@ def reported_error(database_url: str, redis_url: str, name: str, url: str, **set
     return next((reason for reason in reasons if reason in found), found)
 
 
+@pytest.mark.long
 def test_a_server_without_tls_is_refused(
     folder: Path, postgres_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

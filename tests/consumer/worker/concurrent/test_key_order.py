@@ -19,6 +19,7 @@ def keys(database_url, redis_url, prefix, monkeypatch):
         yield KeyScene(stack, database_url, redis_url, prefix, 4)
 
 
+@pytest.mark.long
 def test_many_events_behind_a_locked_one_hold_up_no_other_key(keys):
     worker = keys.worker(claim_seconds=0.2, batch_size=2)
     keys.add("a", *range(20))

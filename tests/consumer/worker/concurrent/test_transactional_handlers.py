@@ -61,6 +61,7 @@ def test_slow_handler_delays_no_other_event(harness):
     eventually(lambda: harness.outcomes() == {"applied": 50} and harness.pending() == 1)
 
 
+@pytest.mark.long
 def test_burst_after_quick_events_is_shared_among_threads_and_workers(harness, monkeypatch):
     monkeypatch.setattr("consumer.worker.concurrent.dispatcher._RELEASE_SECONDS", 0.05)
     gate = harness.gate()
@@ -124,6 +125,7 @@ def test_retry_that_outlasts_its_lease_causes_no_busy_loop(harness):
     eventually(lambda: worker._fetcher.retries.timer.due_at > time.monotonic())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_lost_commits_and_replies_apply_each_event_once(harness, when):
     url = harness.addresses["database_url"]
@@ -181,6 +183,7 @@ def test_liveness_fails_while_one_handler_is_stuck(harness):
     eventually(lambda: health.loops()[0].status == "ok")
 
 
+@pytest.mark.long
 def test_suspected_poison_message_runs_alone(harness):
     consumer, running, company = Consumer("ledger", topics=["accounts"]), {}, []
 

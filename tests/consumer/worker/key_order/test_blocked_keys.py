@@ -91,6 +91,7 @@ def test_blocked_key_is_shown_to_operators(keys):
     assert ("waiting", "key_blocked", 2) in [row[:3] for row in Operations(GROUP).totals(keys.db)]
 
 
+@pytest.mark.long
 def test_backlog_does_not_pause_other_keys_and_drains_in_groups_despite_failures(keys):
     worker = keys.worker(max_waiting=3)
     keys.errors["a", 0] = keys.errors["a", 20] = ValueError("bug")
@@ -108,6 +109,7 @@ def test_backlog_does_not_pause_other_keys_and_drains_in_groups_despite_failures
     keys.expect({"a": list(range(40)), "b": [1]}, worker)
 
 
+@pytest.mark.long
 def test_long_backlog_drains_without_waiting_for_the_next_poll(keys, monkeypatch):
     monkeypatch.setattr(retries, "_READ_AHEAD", 2)
     first = keys.worker()

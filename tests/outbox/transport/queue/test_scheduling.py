@@ -133,6 +133,7 @@ def test_priority_rotation_prevents_starvation(backend: Queue, at_once: int) -> 
         assert (counted["low"], counted["normal"], counted["high"]) == (1, 4, 11)
 
 
+@pytest.mark.long
 def test_o_17_o_32_delayed_jobs_are_claimed_once_and_never_early(backend: Queue) -> None:
     """Four producers and four workers, with many jobs due in the same millisecond of the server's clock."""
     due = [datetime.now(UTC) + timedelta(seconds=0.3 + 0.1 * n) for n in range(4)]
