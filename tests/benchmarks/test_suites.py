@@ -13,7 +13,7 @@ from benchmarks.measure import Bench
 from benchmarks.peers import environments
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.extended
 
 PYTHON_WITH_FAILING_PIP = """#!/bin/sh
 if [ "$2" = venv ]; then mkdir -p "$4/bin" && ln -sf "$0" "$4/bin/python"; exit; fi
@@ -39,7 +39,6 @@ def assert_labels_match_recorded_results(bench: Bench, suite: str) -> None:
     assert labels >= set(json.loads(guard.RATIOS.read_text()).get(suite, ()))
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("_failing_pip")
 def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "_SETTLE_SECONDS", 0.1)
@@ -53,7 +52,6 @@ def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monke
     assert "no-such-library" in absent.note
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("_failing_pip")
 def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"_SETTLE_SECONDS": 0.1, "_WARMUP_EVENTS": 2, "_STALL_SECONDS": 60}.items():
@@ -71,7 +69,6 @@ def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypa
     assert 0 < results["latency: ours"].details["p50_ms"] <= results["latency: ours"].details["p99_ms"]
 
 
-@pytest.mark.extended
 def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumer, "_WARMUP_EVENTS", 2)
     monkeypatch.setattr(consumer, "tune_gc", lambda: None)  # it would affect later tests in this process
@@ -89,7 +86,6 @@ def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypa
     assert rows[label]["total_transfers"] == 2 * results[label].details["total_transfers"]
 
 
-@pytest.mark.extended
 def test_latency_reports_percentiles_for_each_rate(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, seconds in {
         "_SECONDS": 0.6,  # the seeded arrivals must include two events at the lowest rate
@@ -107,7 +103,6 @@ def test_latency_reports_percentiles_for_each_rate(bench: Bench, monkeypatch: py
         assert 0 < result.details["p50_ms"] <= result.details["p95_ms"] <= result.details["p99_ms"]
 
 
-@pytest.mark.extended
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:
     bench.events = 20
     growth.run(bench)

@@ -54,7 +54,7 @@ def test_every_invariant_holds_through_a_restore_and_copies() -> None:
         assert run_each_fault_once(soak)[restores.LOST_ROWS] > 0
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_every_invariant_holds_on_a_cluster() -> None:
     with OnCluster(kind="cluster") as soak:
@@ -69,7 +69,7 @@ def test_commits_lost_before_a_barrier_run_again() -> None:
         assert run_each_fault_once(soak)[LOST_COMMITS] > 0
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_one_hour_covers_every_configuration_in_repeatable_slices() -> None:
     hour = list(slices(options(["3600"]), seed=1))
     assert len(hour) == 12
