@@ -253,6 +253,7 @@ def test_producer_and_consumer_use_separate_databases(
 # --- deploys and retention -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_parked_events_are_applied_after_a_deployment(
     outbox_engine: Engine, outbox_run: Callable[..., Counter[str]], capsys: pytest.CaptureFixture[str]
 ) -> None:

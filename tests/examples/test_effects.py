@@ -330,6 +330,7 @@ def test_payout_strategies_after_crash(
     assert deployment.scalar("SELECT status FROM effects_payouts") == status
 
 
+@pytest.mark.long
 def test_at_most_once_retries_refused_connection(
     deployment: Deployment, payments: PaymentApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,6 +107,7 @@ def test_refused_command_backs_off_and_fails_readiness(
         eventually(lambda: health().status == "ok" and site.applied() == ids and not site.pending())
 
 
+@pytest.mark.long
 def test_relay_that_cannot_inspect_streams_publishes_but_is_not_ready(site: BackfillHarness) -> None:
     site.write(1)
     site.start_worker(handlers()).run_once()

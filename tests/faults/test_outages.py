@@ -48,6 +48,7 @@ def write_credit_and_rename(harness: RelayHarness, version: int) -> list[str]:
     return [credit, state]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attempts", [3, 20])
 def test_o_05_wrong_key_type_delays_only_its_stream_and_preserves_order(harness: RelayHarness, attempts: int) -> None:
     """Versions 2 to 5 wait for version 1. The relay never discards events; status reports the backlog and its cause."""

@@ -168,6 +168,7 @@ def outbox_prepare():
     assert (status, "outbox_prepare left a connection open" in output) == (1, True), output
 
 
+@pytest.mark.long
 def test_plugin_imports_the_library_lazily(run: Run) -> None:
     test = """
 import sys

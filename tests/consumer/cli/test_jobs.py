@@ -276,6 +276,7 @@ def test_dead_lettered_jobs_are_requeued(jobs: JobCommands, worker: Worker) -> N
     eventually(lambda: worker.run_once() is not None and jobs.queues()["mail"]["dead"] == 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unavailable", ["REDIS_URL", "DATABASE_URL"])
 def test_o_95_job_commands_do_not_print_passwords(
     jobs: JobCommands,

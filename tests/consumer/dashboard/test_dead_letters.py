@@ -49,6 +49,7 @@ def test_form_without_a_selection_is_rejected(database_url: str, dead_letters: p
     assert failure_counts(dead_letters) == {"dead": 3}
 
 
+@pytest.mark.long
 def test_payload_is_shown_only_on_request(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
     assert "secret" not in browser.get("/dead/wallet/1").text
@@ -57,6 +58,7 @@ def test_payload_is_shown_only_on_request(database_url: str, dead_letters: psyco
     assert "<script>" not in page
 
 
+@pytest.mark.long
 def test_read_only_mode_hides_and_rejects_actions(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url, dashboard_read_only=True))
     form = csrf_field(browser.get("/")) | {"id": "1"}
@@ -68,6 +70,7 @@ def test_read_only_mode_hides_and_rejects_actions(database_url: str, dead_letter
     assert failure_counts(dead_letters) == {"dead": 3}
 
 
+@pytest.mark.long
 def test_read_only_role_can_browse_but_not_requeue(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     role = f"reader_{dead_letters.info.dbname}"
     dead_letters.execute(f'CREATE ROLE "{role}" LOGIN')

@@ -358,6 +358,7 @@ def test_load_names_the_file_that_it_found(project: Path) -> None:
         load("consumer:wallet")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("files", "expected_text", "shows"),
     [

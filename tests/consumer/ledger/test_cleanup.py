@@ -67,6 +67,7 @@ def test_dead_letters_expire_only_if_configured(harness: RelayHarness) -> None:
     worker.close()
 
 
+@pytest.mark.long
 def test_a_dead_letter_does_not_expire_before_its_ledger_row(harness: RelayHarness) -> None:
     """A lagging group makes the outbox, and therefore the ledger, retain events of that age."""
     harness.transport().open("silent", [TOPIC])

@@ -61,6 +61,7 @@ def test_rows_are_purged_after_a_lagging_group_catches_up(harness: RelayHarness)
         harness.db.execute("UPDATE public.consumer_retention SET begun_at = begun_at - interval '25 hours'")
 
 
+@pytest.mark.long
 def test_versions_are_retained_as_long_as_outbox_events(harness: RelayHarness) -> None:
     harness.transport().open("silent", [TOPIC])
     harness.write(type="limited", version=7)

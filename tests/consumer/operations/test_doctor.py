@@ -146,6 +146,7 @@ def test_missing_ledger_partitions_are_reported(harness: RelayHarness) -> None:
     assert check(harness, "ledger-partitions", ledger_partition_days=365).level == "warning"
 
 
+@pytest.mark.long
 def test_the_consumer_that_determines_retention_is_reported(harness: RelayHarness) -> None:
     assert "not started" in check(harness, "ledger-keeps").what
     consume(harness, ledger_retention_days=40)

@@ -73,6 +73,7 @@ def test_no_differences_when_all_events_are_applied(harness: RelayHarness) -> No
     assert summarize(compare(harness)) == (50, 0, [], [], [])
 
 
+@pytest.mark.long
 def test_missing_late_extra_and_dead_events_are_reported(harness: RelayHarness) -> None:
     ids = harness.write(100)
     drain(harness.relay())
@@ -88,6 +89,7 @@ def test_missing_late_extra_and_dead_events_are_reported(harness: RelayHarness) 
     assert summarize(compare(harness, grace=3600)) == (100, 1, [], lost, [str(unrecorded)])
 
 
+@pytest.mark.long
 def test_waiting_events_are_neither_missing_nor_dead(harness: RelayHarness) -> None:
     ids = harness.write(10)
     drain(harness.relay())

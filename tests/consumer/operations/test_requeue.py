@@ -82,6 +82,7 @@ class Fixed:
     amount: int | Decimal
 
 
+@pytest.mark.long
 def test_an_invalid_payload_is_applied_after_its_type_is_fixed(shop: Shop) -> None:
     """A requeued event is decoded with the annotation of the current handler."""
     shop.broken = False

@@ -304,6 +304,7 @@ def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
     assert database.dead == ["no_version"]
 
 
+@pytest.mark.long
 def test_o_07_an_update_before_its_create_does_not_touch_its_neighbours(
     database: Database, start: Callable[..., Worker]
 ) -> None:

@@ -277,6 +277,7 @@ def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerC
     assert finalized
 
 
+@pytest.mark.long
 def test_discarded_interrupt_is_raised_again(
     watchdog: HandlerWatchdog, discarded: list[object], clock: HandlerClock
 ) -> None:

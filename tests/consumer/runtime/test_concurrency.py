@@ -247,6 +247,7 @@ def test_import_error_is_reported_once(site: ConsumerHarness) -> None:
     assert site.output().count("error:") == 1
 
 
+@pytest.mark.long
 def test_strict_mode_starts_no_workers_if_preflight_fails(site: ConsumerHarness) -> None:
     site.redis.config_set("maxmemory-policy", "allkeys-lru")
     site.redis.config_set("maxmemory", "100mb")

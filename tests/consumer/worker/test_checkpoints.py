@@ -55,6 +55,7 @@ def test_copy_is_refused_while_production_is_active(scenes, consumer, caplog):
     assert (scene.production.gaps(), actions(caplog)) == ([], {"copy_refused"})
 
 
+@pytest.mark.long
 def test_refused_copy_does_not_take_over_while_production_restarts(scene):
     production = scene.worker()
     copy = scene.database(back_up_then_apply(scene, production))
@@ -153,6 +154,7 @@ def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own
     assert warnings.count("checkpoints_denied") == len(denied)
 
 
+@pytest.mark.long
 def test_checkpoints_move_to_a_new_row_regularly(scene, monkeypatch, caplog):
     """Under a long-lived snapshot, each update of a row has to pass all of its old versions."""
     monkeypatch.setattr("consumer.worker.checkpoints._CHECKPOINTS_PER_WRITER", 2)

@@ -70,6 +70,7 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
         assert (len(claimed), more) == (136, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, pytest.param(8, marks=pytest.mark.extended), 100])
 def test_worker_reads_in_pages(database_url: str, redis_url: str, count: int) -> None:
     consumer, batches, transport = Consumer("group", topics=["t"]), [], MemoryTransport()

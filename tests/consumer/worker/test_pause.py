@@ -95,6 +95,7 @@ def test_fetched_deliveries_wait_uncounted(shop: Deployment, monkeypatch: pytest
     assert (seen if source == "topics" else sorted(seen)) == [(n, 1) for n in range(10)]
 
 
+@pytest.mark.long
 def test_concurrent_worker(shop: Deployment) -> None:
     app, seen = Consumer("shop", topics=["orders"]), []
 

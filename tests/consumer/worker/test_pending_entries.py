@@ -25,6 +25,7 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarne
         yield StreamHarness(database_url, redis_url, prefix, stack)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(redis_servers()))
 def test_o_36_deliveries_deleted_while_pending(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]

@@ -20,6 +20,7 @@ def slow_records(caplog: pytest.LogCaptureFixture) -> list[Any]:
     return [record for record in caplog.records if getattr(record, "action", "").startswith("handler_slow")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
 def test_slow_handler_is_logged_while_it_runs(
     asynchronous: bool, database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture

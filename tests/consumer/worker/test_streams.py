@@ -158,6 +158,7 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
     assert sum(acked) == 5  # none for a failed one, and none twice
 
 
+@pytest.mark.long
 def test_two_databases_with_odd_schema_names_and_an_empty_search_path(
     empty_database_url: str, database_url: str, redis_url: str, prefix: str
 ) -> None:

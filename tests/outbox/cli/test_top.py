@@ -28,6 +28,7 @@ def render(screen: top.Screen, width: int, height: int) -> list[str]:
     return capture.get().rstrip().splitlines()
 
 
+@pytest.mark.long
 def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open("wallet", [TOPIC])

@@ -133,6 +133,7 @@ def test_strict_mode_starts_with_safe_configuration(safe_harness: RelayHarness, 
         assert process.wait(60) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strict", [False, True], ids=["warns", "strict"])
 def test_checks_run_despite_a_redis_outage_at_startup(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, strict: bool
@@ -241,6 +242,7 @@ def refusals(harness: RelayHarness, folder: Path, *commands: tuple[str, ...]) ->
     return [file.read_text().splitlines()[-1] for file in files]
 
 
+@pytest.mark.long
 def test_a_postgresql_that_is_too_old_is_refused(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
@@ -261,6 +263,7 @@ def test_a_postgresql_that_is_too_old_is_refused(
             schemas.check_revision(connection, "outbox", "public")
 
 
+@pytest.mark.long
 def test_a_redis_that_is_too_old_is_refused(database_url: str, redis_url: str, prefix: str, tmp_path: Path) -> None:
     with Proxy(port_of(redis_url)) as proxy, RelayHarness(database_url, through(proxy, redis_url), prefix) as harness:
         proxy.lies = {f"redis_version:{major}.".encode(): b"redis_version:6." for major in (7, 8)}
@@ -268,6 +271,7 @@ def test_a_redis_that_is_too_old_is_refused(database_url: str, redis_url: str, p
             assert re.fullmatch(r"error: REDIS_URL.*Redis 6\..*", line)
 
 
+@pytest.mark.long
 def test_accepts_redis_with_a_non_utf8_directory(
     database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:

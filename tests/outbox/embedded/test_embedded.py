@@ -273,6 +273,7 @@ def test_start_retries_if_the_port_is_taken(own_server: OwnServer, monkeypatch: 
         assert can_connect(server)
 
 
+@pytest.mark.long
 def test_a_fixed_port_that_is_taken_is_an_error(own_server: OwnServer) -> None:
     with (
         closing(socket.create_server(("127.0.0.1", 0))) as taken,

@@ -15,6 +15,7 @@ from tests.support.outbox_status import GROUP, command, publish_and_persist
 from tests.support.relay_harness import TOPIC, RelayHarness
 
 
+@pytest.mark.long
 def test_missing_group_is_reported_until_dropped(harness: RelayHarness) -> None:
     transport = harness.transport()
     for name in (GROUP, "dead"):

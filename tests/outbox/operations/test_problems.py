@@ -152,6 +152,7 @@ def test_occasional_failure_is_a_warning_until_it_persists(harness: RelayHarness
     assert current(harness) == [], "a requeued dead letter has not failed again yet"
 
 
+@pytest.mark.long
 def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarness, start_worker: StartWorker) -> None:
     harness.write(12)
     drain(harness.relay())

@@ -89,6 +89,7 @@ def test_rebuilds_a_lost_ledger(harness: RelayHarness) -> None:
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+@pytest.mark.long
 def test_replays_to_a_single_consumer(harness: RelayHarness) -> None:
     ids = harness.write(30)
     drain(harness.relay())
@@ -235,6 +236,7 @@ def test_respects_the_rate_limit(harness: RelayHarness) -> None:
     assert stopping.delays == pytest.approx([0, 3600, 7200], abs=60)
 
 
+@pytest.mark.long
 def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, stopping = SimpleNamespace(monotonic=lambda: 0.0), RecordedWaits()
     monkeypatch.setattr("outbox.operations.replay.time", clock)

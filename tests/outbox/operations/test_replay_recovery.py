@@ -126,6 +126,7 @@ def test_pauses_on_low_memory_and_can_be_stopped(
         assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
     harness: RelayHarness, number: signal.Signals

@@ -64,6 +64,7 @@ def consume(harness: RelayHarness, rounds: int = 2) -> None:
     worker.close()
 
 
+@pytest.mark.long
 def test_detached_partition_is_logged_once_and_relay_continues(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -168,6 +169,7 @@ def test_failed_partition_creation_does_not_stop_processing(
     assert Store().partitions.create(harness.db, 1000, 1) == 2
 
 
+@pytest.mark.long
 def test_attach_timeouts_back_off(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -224,6 +224,7 @@ REFUSED = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 def test_roles_have_no_excess_privileges(role_env: RoleEnvironment) -> None:
     if role_env.db.info.server_version < 150_000:  # see docs/operations/roles.md
         role_env.db.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")

@@ -15,6 +15,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_long_stream_pauses_and_resumes(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = eager_relay(harness, batch_rows=10, max_stream_length=50, observer=seen.append)

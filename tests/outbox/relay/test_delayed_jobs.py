@@ -205,6 +205,7 @@ def test_crash_with_data_loss_at_each_step(
     assert (site.work(), site.copies()) == ({job_id: 1}, set())
 
 
+@pytest.mark.long
 def test_two_relays_release_a_job_once(site: Site) -> None:
     relays = [site.new_relay(), site.new_relay()]
     job_id = site.record()
@@ -284,6 +285,7 @@ def test_job_with_an_old_id_does_not_hold_its_ledger_partition(site: Site) -> No
     assert site.work() == {job_id: 1}
 
 
+@pytest.mark.long
 def test_backfill_does_not_mistake_a_lost_job_for_a_finished_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     job_id = site.record()
     site.settle()

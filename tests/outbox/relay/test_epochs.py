@@ -25,6 +25,7 @@ from tests.support.restore import expire_lease
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
     harness: RelayHarness, empty_database_url: str
 ) -> None:

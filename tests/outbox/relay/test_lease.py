@@ -87,6 +87,7 @@ def test_copy_writes_nothing_and_idle_production_continues(
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
 def test_status_and_doctor_report_only_the_copy(harness: RelayHarness, copy: RelayHarness) -> None:
     for database, refused in ((harness, False), (copy, True)):
         assert bool(operations.status(database.settings()).stale) == refused
@@ -114,6 +115,7 @@ def test_short_overlap_ends_when_the_old_relay_stops(
     refuse(old)
 
 
+@pytest.mark.long
 def test_long_conflict_outlasts_a_deployment_and_data_loss(
     harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +147,7 @@ def test_refusal_does_not_apply_to_another_key_prefix(copy: RelayHarness) -> Non
     assert copy.ids() == copy.outbox()
 
 
+@pytest.mark.long
 def test_displaced_production_reports_it_until_new_epoch(
     harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -94,6 +94,7 @@ def test_run_publishes_until_stop(harness: RelayHarness) -> None:
         eventually(lambda: harness.ids() == ids)
 
 
+@pytest.mark.long
 def test_sigterm_stops_an_idle_relay(harness: RelayHarness) -> None:
     process = harness.start()
     eventually(harness.relays_connected)

@@ -164,6 +164,7 @@ def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(harness: 
     assert partitions(harness)[0] == "outbox_2000_3000"
 
 
+@pytest.mark.long
 def test_an_uncommitted_position_below_a_dropped_partition_is_not_lost(harness: RelayHarness) -> None:
     """A row whose partition was dropped after its position was assigned goes to the default partition."""
     harness.db.execute("SELECT nextval(pg_get_serial_sequence('public.outbox', 'position'))")

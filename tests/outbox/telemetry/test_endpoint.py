@@ -178,6 +178,7 @@ print("closed", flush=True)
 """
 
 
+@pytest.mark.long
 def test_server_rebinds_after_its_socket_is_closed() -> None:
     port = random_free_port()
     with subprocess.Popen([sys.executable, "-c", _CLOSE_DESCRIPTORS, str(port)], stdout=subprocess.PIPE) as process:

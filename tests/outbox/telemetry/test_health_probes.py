@@ -123,6 +123,7 @@ def test_o_96_unresponsive_connections_are_reported(site: ConsumerHarness) -> No
                 probed.wait_for("ok")
 
 
+@pytest.mark.long
 def test_o_96_relay_blocked_on_a_lock_fails_liveness(site: ConsumerHarness) -> None:
     relay = ProbedProcess(site, *RELAY, stall_seconds=SHORT_TIMEOUT)
     relay.wait_for("ok")

@@ -14,6 +14,7 @@ from tests.proof.fuzz.live import fuzz_consumer
 from tests.support.relay_harness import RelayHarness
 
 
+@pytest.mark.long
 def test_malformed_input_is_accepted_or_rejected_cleanly() -> None:
     assert try_all(islice(inputs(seed=0), 4_000)) == []
 

@@ -117,6 +117,7 @@ def test_job_is_not_repeated_when_redis_loses_it_during_or_after_its_call(harnes
     assert gate.calls == {job.id: 1}
 
 
+@pytest.mark.long
 @any_concurrency
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_outcome_survives_a_lost_commit_or_reply(harness, concurrency, when):

@@ -140,6 +140,7 @@ def test_lost_commits_and_replies_apply_each_event_once(harness, when):
     assert harness.count("SELECT count(*), count(DISTINCT event_id) FROM effects") == (100, 100)
 
 
+@pytest.mark.long
 def test_stop_finishes_running_handlers_and_starts_no_other(harness):
     gate, earlier = harness.gate(), set(threading.enumerate())
     harness.events(20, type="quick")

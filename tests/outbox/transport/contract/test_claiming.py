@@ -252,6 +252,7 @@ def test_deleted_pending_entry_is_reported_as_owned_once(backend: Any) -> None:
     assert backend.transport.renew(GROUP, "one", found) == (found[1:] if backend.is_queue else found)
 
 
+@pytest.mark.long
 def test_one_call_updates_thousands_of_deliveries(server: Server) -> None:
     server.transport.open(GROUP, ["a"])
     with server.raw.pipeline(transaction=False) as pipeline:

@@ -35,6 +35,7 @@ def make_due(backend: Queue, job_ids: list[str]) -> None:
     backend.raw.zadd(f"{backend.key(MAIL)}:delayed", {job_id: n for n, job_id in enumerate(job_ids, 1)}, xx=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SERVERS)
 def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(
     name: str, dedicated_backend: Callable[[str], Queue]
