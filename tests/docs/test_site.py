@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("site")]  # build the site only once
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("site")]  # build the site only once
 
 #: List or table syntax that remains in a paragraph when the preceding blank line is missing.
 UNRENDERED = re.compile(r"^(?:[*-] |\d+\. |\|.*\|$)", re.MULTILINE)

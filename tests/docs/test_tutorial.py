@@ -103,7 +103,7 @@ class Terminal:
         self.shell.communicate(timeout=TIMEOUT_SECONDS)
 
 
-@pytest.mark.long  # installs into a new virtual environment
+@pytest.mark.extended  # installs into a new virtual environment
 def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
     environment = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
     environment |= {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_"))}
