@@ -214,7 +214,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(10_000)  # as the commands do
+        gc.set_threshold(10_000)  # collect less often, as `outbox.cli.commands` does
         gc.enable()
 
 

@@ -8,7 +8,8 @@ Invariants:
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
   and the gap is closed regardless, the gap that the failover opens therefore covers that page.
-* Each write is one transaction and one round trip, so a frozen worker holds no lock. Connections use autocommit.
+* Each write is one transaction and one round trip, so a frozen worker holds no lock on this table. Connections use
+  autocommit. A write that times out on another session's lock raises ``LockNotAvailable``.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -28,6 +29,7 @@ State = Literal["pending", "skipped", "expired"]
 
 #: Matches a gap unless its range has changed since it was read.
 _UNCHANGED = "consumer = %(consumer)s AND stream = %(stream)s AND request = %(request)s"
+_ALWAYS = "SELECT 1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,24 +92,24 @@ class Gaps(ConsumerQueries):
         Args:
             after: ``acked/basis`` (see `GroupState`) of the batch through which this database is complete, or None.
         """
-        self._open(connection, "SELECT", stream=stream, after=after, cause=cause)
+        self._open(connection, _ALWAYS, stream=stream, after=after, cause=cause)
 
     def reopen_skipped(self, connection: Connection, gap: Gap) -> None:
         """Replace a skipped gap with a pending one from the earliest event, unless its request is outdated."""
         delete = f"DELETE FROM {{consumer_gaps}} WHERE {_UNCHANGED} RETURNING 1"
         self._open(connection, delete, stream=gap.stream, request=gap.request, after=None, cause="late")
 
-    def _open(self, connection: Connection, condition: str, **values: Any) -> None:
-        """Open a gap if the statement `condition` returns a row."""
+    def _open(self, connection: Connection, guard: str, **values: Any) -> None:
+        """Open a gap if the statement `guard` returns a row."""
         statement = f"""
-            WITH condition AS ({condition}), reset AS (
-                UPDATE {{consumer_positions}} SET position = NULL FROM condition
+            WITH guard AS ({guard}), reset AS (
+                UPDATE {{consumer_positions}} SET position = NULL FROM guard
                 WHERE consumer = %(consumer)s AND stream = %(stream)s AND %(after)s::text IS NULL
             )
             INSERT INTO {{consumer_gaps}} AS g (consumer, stream, state, cause, after, progress_at)
             SELECT %(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
                    CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END
-            FROM condition
+            FROM guard
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
                              WHEN split_part(excluded.after, '/', 1)::numeric < split_part(g.after, '/', 1)::numeric

@@ -30,7 +30,7 @@ _JOB_ERROR = (
     "check its outside effects, then requeue or discard it"
 )
 _LOGGED_IDS = 20
-#: Short, because the worker fetches nothing while it waits, and a later poll tries again.
+#: For the ledger rows of missing jobs. Short, because the worker fetches nothing meanwhile and a later poll retries.
 _LOCK_TIMEOUT_SECONDS = 0.25
 
 
@@ -54,7 +54,7 @@ class Backfiller:
         """Update or close the gap. Return False if the page is still being processed.
 
         Raises:
-            psycopg.errors.LockNotAvailable: Another session, possibly of a failed host, is storing the same page.
+            psycopg.errors.LockNotAvailable: Another session has locked the gap or the page's ledger rows.
         """
         mode = request_for(gap).mode
         if mode == "count":

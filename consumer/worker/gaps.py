@@ -66,6 +66,7 @@ def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
 class _Request:
     seen_at: float = field(default_factory=time.monotonic)
     resend: Timer = field(default_factory=Timer)
+    lock_timeouts: int = 0
 
 
 class GapTracker:
@@ -107,7 +108,8 @@ class GapTracker:
                     self._log_unusable(gap, error)
                     continue
                 except psycopg.errors.LockNotAvailable:  # the holder may be frozen, so keep consuming
-                    wait, served = _IDLE_SECONDS, False
+                    self._log_locked(gap)
+                    wait, served = _IDLE_SECONDS, self._consumer.has_key_order  # Order.KEY must still wait
                 delay = min(delay, wait)
                 # Order.KEY waits for a relay that is known to exist, however long it takes.
                 must_wait = self._consumer.has_key_order and gap.idle_seconds is not None
@@ -154,6 +156,18 @@ class GapTracker:
             if gap.idle_seconds is None and self._transport.info(gap.stream).keep_seconds is not None:
                 self._ledger.gaps.start_clock(connection, gap)
         return delay, waited < HOLD_SECONDS
+
+    def _log_locked(self, gap: Gap) -> None:
+        """Warn once, at the second timeout: the first may be due to a running worker that stores the same page."""
+        request = self._requests[gap.request]
+        request.lock_timeouts += 1
+        if request.lock_timeouts == 2:
+            _log.warning(
+                "the backfill of stream %s is waiting for rows that another session has locked. "
+                "Look for an idle transaction in pg_stat_activity",
+                gap.stream,
+                extra={"action": "backfill_locked", "stream": gap.stream},
+            )
 
     def _log_unusable(self, gap: Gap, error: StreamUnusable) -> None:
         if error.code != "NOPERM":

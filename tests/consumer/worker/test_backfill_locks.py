@@ -8,12 +8,14 @@ from dataclasses import replace
 import psycopg
 import pytest
 
+from consumer import Consumer, Order
 from consumer.ledger import Ledger
 from consumer.ledger.gaps import ExpiredRange, Gaps
 from consumer.worker import gaps as gap_tracking
 from tests.support.backfill import BackfillHarness, handlers
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.relay_harness import TOPIC
+from tests.support.relay_harness import TOPIC, note
+from tests.support.restore import records
 from tests.support.waiting import eventually
 
 QUEUE = f"queue/{TOPIC}"
@@ -31,7 +33,7 @@ WRITES = {
 
 
 @pytest.fixture
-def site(database_url, redis_url, prefix, monkeypatch):
+def harness(database_url, redis_url, prefix, monkeypatch):
     for name in ("_IDLE_SECONDS", "_BUSY_SECONDS", "_RESEND_SECONDS"):
         monkeypatch.setattr(gap_tracking, name, 0.05)
     monkeypatch.setattr("consumer.ledger.statements.LOCK_TIMEOUT_SECONDS", 0.05)
@@ -40,69 +42,86 @@ def site(database_url, redis_url, prefix, monkeypatch):
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_write_commits_although_the_worker_freezes_after_sending_it(site, write):
-    GAPS.skip(site.db, TOPIC, 5, 0)
-    before, sent = site.gaps(), threading.Event()
-    with ThreadPoolExecutor(1) as pool, Proxy(port_of(site.database_url)) as proxy:
+def test_write_commits_although_the_worker_freezes_after_sending_it(harness, write):
+    GAPS.skip(harness.db, TOPIC, 5, 0)
+    before, sent = harness.gaps(), threading.Event()
+    with ThreadPoolExecutor(1) as pool, Proxy(port_of(harness.database_url)) as proxy:
 
         def freeze(_):
             proxy.deaf = True
             sent.set()
 
         def work():
-            with psycopg.connect(through(proxy, site.database_url), autocommit=True, sslmode="disable") as db:
+            with psycopg.connect(through(proxy, harness.database_url), autocommit=True, sslmode="disable") as db:
                 db.execute("SET default_transaction_isolation = serializable")
                 WRITES[write](db, before[0])
 
         proxy.cut_at(b"consumer_gaps", freeze)
         pool.submit(work)
         assert sent.wait(60)
-        eventually(lambda: site.gaps() != before)
+        eventually(lambda: harness.gaps() != before)
 
 
 @pytest.mark.parametrize("write", ["reopen_skipped", "update", "close", "start_clock"])
-def test_write_with_an_outdated_request_changes_nothing(site, write):
-    GAPS.skip(site.db, TOPIC, 5, 0)
-    (outdated,) = site.gaps()
-    assert GAPS.update(site.db, outdated, progress=False)
-    before = site.gaps()
-    assert not WRITES[write](site.db, outdated)
-    assert site.gaps() == before
+def test_write_with_an_outdated_request_changes_nothing(harness, write):
+    GAPS.skip(harness.db, TOPIC, 5, 0)
+    (outdated,) = harness.gaps()
+    assert GAPS.update(harness.db, outdated, progress=False)
+    before = harness.gaps()
+    WRITES[write](harness.db, outdated)
+    assert harness.gaps() == before
 
 
 @pytest.mark.long
-def test_new_events_are_applied_while_the_gap_is_locked(site):
-    site.start_relay()
-    ids = site.deliver(2)
-    position = site.position()
-    site.lose(lost := site.deliver(2))
-    site.open_gap(position, "restored")
-    with psycopg.connect(site.database_url) as holder:
+def test_new_events_are_applied_while_the_gap_is_locked(harness):
+    harness.start_relay()
+    ids = harness.deliver(2)
+    position = harness.position()
+    harness.lose(lost := harness.deliver(2))
+    harness.open_gap(position, "restored")
+    with psycopg.connect(harness.database_url) as holder:
         holder.execute("SELECT FROM consumer_gaps FOR UPDATE")
-        worker = site.start_worker(handlers())
-        site.run_until(lambda: len(site.applied()) == 4)
+        worker = harness.start_worker(handlers())
+        harness.run_until(lambda: len(harness.applied()) == 4)
         worker._subscription.gaps_timer.trigger()  # the next iteration tries to close the gap
-        ids += lost + site.write(2)
-        site.run_until(lambda: len(site.applied()) == 6)
-        assert site.gaps()
-    site.run_until(lambda: not site.gaps())
-    assert sorted(site.applied()) == sorted(ids)
+        ids += lost + harness.write(2)
+        harness.run_until(lambda: len(harness.applied()) == 6)
+        assert harness.gaps()
+    harness.run_until(lambda: not harness.gaps())
+    assert sorted(harness.applied()) == sorted(ids)
 
 
 @pytest.mark.long
-def test_new_jobs_run_while_a_failed_host_locks_the_missing_ones(site):
-    clerk = handlers(queues=[TOPIC])
-    site.start_relay()
-    site.lose(lost := site.deliver(2, clerk, topic=QUEUE))
-    site.open_gap(None, "restored", QUEUE)
-    with psycopg.connect(site.database_url) as holder:
+def test_key_order_is_kept_while_the_gap_is_locked(harness, caplog):
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on("credited", order=Order.KEY)(note)
+    harness.start_relay()
+    harness.lose(lost := harness.deliver(2, consumer, key="k"))
+    harness.open_gap(None, "late")
+    with psycopg.connect(harness.database_url) as holder:
+        holder.execute("SELECT FROM consumer_gaps FOR UPDATE")
+        new = harness.write(2, key="k")
+        harness.start_worker(consumer)
+        harness.run_until(lambda: records(caplog, "backfill_locked") and len(harness.applied()) >= 2)
+    harness.run_until(lambda: len(harness.applied()) == 4)
+    assert harness.applied() == lost + new
+    assert len(records(caplog, "backfill_locked")) == 1
+
+
+@pytest.mark.long
+def test_new_jobs_run_while_a_failed_host_locks_the_missing_ones(harness):
+    consumer = handlers(queues=[TOPIC])
+    harness.start_relay()
+    harness.lose(lost := harness.deliver(2, consumer, topic=QUEUE))
+    harness.open_gap(None, "restored", QUEUE)
+    with psycopg.connect(harness.database_url) as holder:
         Ledger("ledger").processed.claim(holder, [uuid.UUID(lost[0])])
-        worker = site.start_worker(clerk)
-        site.run_until(lambda: site.gaps()[0].sample and site.redis.keys(f"{site.prefix}*:backfill:ledger"))
+        worker = harness.start_worker(consumer)
+        harness.run_until(lambda: harness.gaps()[0].sample and harness.redis.keys(f"{harness.prefix}*:backfill:ledger"))
         worker._subscription.gaps_timer.trigger()
-        new = site.write(1, topic=QUEUE)
-        site.run_until(lambda: site.applied() == new)
-        assert site.gaps()
+        new = harness.write(1, topic=QUEUE)
+        harness.run_until(lambda: harness.applied() == new)
+        assert harness.gaps()
         holder.rollback()
-    site.run_until(lambda: not site.gaps())
-    assert sorted(row[0] for row in site.db.execute("SELECT event_id::text FROM dead_letters")) == sorted(lost)
+    harness.run_until(lambda: not harness.gaps())
+    assert sorted(row[0] for row in harness.db.execute("SELECT event_id::text FROM dead_letters")) == sorted(lost)

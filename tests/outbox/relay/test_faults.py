@@ -208,7 +208,7 @@ def test_sigterm_stops_the_relay_while_redis_hangs(
             process.terminate()
             assert process.wait(60) == 0
         finally:
-            proxy.close()
+            proxy.close()  # first, or a retried publish would suspend Redis again
             server.resume()
 
 

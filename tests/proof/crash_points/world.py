@@ -301,7 +301,8 @@ class _WorkerUntilIdle(Worker):
     _quiet = 0
 
     def run_once(self) -> Counter[Any]:
-        if self._fetcher._gaps._requests:  # or the number of rounds in a backfill would depend on timing
+        # Poll in every iteration, so that the number of rounds in a backfill does not depend on timing.
+        if self._fetcher._gaps._requests:
             self._subscription.gaps_timer.trigger()
         counts = super().run_once()
         self._quiet = 0 if counts else self._quiet + 1
