@@ -29,6 +29,7 @@ State = Literal["pending", "skipped", "expired"]
 
 #: Matches a gap unless its range has changed since it was read.
 _UNCHANGED = "consumer = %(consumer)s AND stream = %(stream)s AND request = %(request)s"
+#: The guard of an unconditional `Gaps.open`.
 _ALWAYS = "SELECT 1"
 
 

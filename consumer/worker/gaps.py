@@ -107,13 +107,15 @@ class GapTracker:
                     self._ledger.gaps.start_clock(connection, gap)
                     self._log_unusable(gap, error)
                     continue
-                except psycopg.errors.LockNotAvailable:  # the holder may be frozen, so keep consuming
+                except psycopg.errors.LockNotAvailable:
                     self._log_locked(gap)
-                    wait, served = _IDLE_SECONDS, self._consumer.has_key_order  # Order.KEY must still wait
-                delay = min(delay, wait)
-                # Order.KEY waits for a relay that is known to exist, however long it takes.
-                must_wait = self._consumer.has_key_order and gap.idle_seconds is not None
-                if (served or must_wait) and request_for(gap).mode == "publish":
+                    # The lock's holder may be frozen, so only Order.KEY waits for it.
+                    must_wait = self._consumer.has_key_order
+                else:
+                    delay = min(delay, wait)
+                    # Order.KEY waits for a relay that is known to exist, however long it takes.
+                    must_wait = served or (self._consumer.has_key_order and gap.idle_seconds is not None)
+                if must_wait and request_for(gap).mode == "publish":
                     held_back.add(gap.stream)
         self._subscription.held_back = held_back
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
