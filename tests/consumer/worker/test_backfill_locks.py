@@ -67,9 +67,27 @@ def test_write_with_an_outdated_request_changes_nothing(harness, write):
     GAPS.skip(harness.db, TOPIC, 5, 0)
     (outdated,) = harness.gaps()
     assert GAPS.update(harness.db, outdated, progress=False)
+    harness.db.execute(
+        "INSERT INTO consumer_positions (consumer, stream, position) VALUES ('ledger', %s, '1/1:a')", [TOPIC]
+    )
     before = harness.gaps()
     WRITES[write](harness.db, outdated)
     assert harness.gaps() == before
+    assert harness.one("SELECT position FROM consumer_positions") == "1/1:a"
+
+
+@pytest.mark.parametrize("write", ["update", "close"])
+def test_expired_range_is_stored_although_the_reply_is_lost(harness, write):
+    GAPS.open(harness.db, TOPIC, "2/2:a", "restored")
+    (gap,) = harness.gaps()
+    with Proxy(port_of(harness.database_url)) as proxy:
+        proxy.cut_at(b"consumer_gaps", lambda _: "after")
+        url = through(proxy, harness.database_url)
+        with psycopg.connect(url, autocommit=True, sslmode="disable") as db, pytest.raises(psycopg.OperationalError):
+            WRITES[write](db, gap)
+    assert not WRITES[write](harness.db, gap), "the first attempt has committed"
+    (expired,) = [each for each in harness.gaps() if each.state == "expired"]
+    assert ExpiredRange(expired.after, expired.retained_since.timestamp()) == EXPIRED
 
 
 @pytest.mark.long
