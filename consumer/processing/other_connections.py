@@ -17,6 +17,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy.event.registry import _EventKey
 
 from consumer.ledger.session import database_identity
 from consumer.processing.errors import brief
@@ -65,9 +66,10 @@ class OtherConnections:
             return
         self.uncommitted.add(connection)
         # On the instance: listeners on the Engine class would slow every statement in the process.
-        if not event.contains(connection, "commit", _on_commit):
-            event.listen(connection, "commit", _on_commit)
-            event.listen(connection, "rollback", _on_rollback)
+        # Not event.listen(): in SQLAlchemy 2.0.30 it rejects the connections of `engine.execution_options(...)`.
+        if not (on_commit := _EventKey(connection, "commit", _on_commit, connection)).contains():
+            on_commit.listen()
+            _EventKey(connection, "rollback", _on_rollback, connection).listen()
 
     def _committing(self, connection: Connection) -> None:
         handler = _name(self._function), self._event_type

@@ -54,6 +54,20 @@ def test_each_handler_is_reported_once(bank, warnings, driver):
     assert "second_handler" in second
 
 
+@pytest.mark.parametrize(("end", "count"), [("commit", 1), ("rollback", 0)])
+def test_engine_with_execution_options_is_observed(bank, warnings, end, count):
+    engine = bank.engine().execution_options(isolation_level="SERIALIZABLE")
+
+    def handle(event, session):
+        with engine.connect() as other:
+            other.execute(ADD_NOTE, {"body": "note"})
+            getattr(other, end)()
+            other.execute(select(1))
+            other.commit()
+
+    assert (bank.run(handle), len(bank.notes), len(warnings())) == (["applied"], count, count)
+
+
 def test_autocommit_write_is_reported(bank, warnings):
     def handle(event, session):
         with bank.engine().execution_options(isolation_level="AUTOCOMMIT").connect() as other:

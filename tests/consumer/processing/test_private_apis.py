@@ -7,6 +7,7 @@ import psycopg
 import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.transaction import Atomic
+from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 
@@ -38,6 +39,21 @@ def test_sqlalchemy_dispatch_used_by_sessions() -> None:
     assert session.dispatch.after_commit
     session.dispatch.after_commit(session)
     assert calls == [session]
+
+
+def test_sqlalchemy_event_key_used_by_other_connections() -> None:
+    calls: list[sqlalchemy.Connection] = []
+
+    def listener(connection: sqlalchemy.Connection) -> None:
+        calls.append(connection)
+
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with engine.execution_options(logging_token="a").begin() as connection:
+        key = _EventKey(connection, "commit", listener, connection)
+        assert not key.contains()
+        key.listen()
+        assert key.contains()
+    assert calls == [connection]
 
 
 def test_django_run_on_commit_used_by_django_orm() -> None:
