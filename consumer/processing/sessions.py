@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 import sqlalchemy
+from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.exc import FlushError
 
@@ -92,6 +93,18 @@ class _BeginBlock:
         (self.commit if kind is None else self.rollback)()
 
 
+class _WithheldListeners(_ListenerCollection[Session]):
+    """A Session's after_commit listeners, which only `close_session` runs.
+
+    SQLAlchemy would also run them when a savepoint is released, although the transaction can still roll back.
+    """
+
+    __slots__ = ()
+
+    def __call__(self, *_: object, **__: object) -> None:
+        pass
+
+
 class ScopedBinding:
     """A context in which a scoped_session refers to the handler's Session, even after its ``remove()``."""
 
@@ -134,7 +147,10 @@ def open_session(config: SessionConfig, connection: sqlalchemy.Connection) -> Ha
         connection.execution_options(schema_translate_map=schemas)
     # close_resets_only: a reference that outlives the handler must not reach the next event's transaction.
     ours = {"bind": connection, "join_transaction_mode": "rollback_only", "autobegin": True, "close_resets_only": False}
-    return _session_class(config.classes)(**{**config.options, **ours})
+    session = _session_class(config.classes)(**{**config.options, **ours})
+    # In place, because SQLAlchemy's registry refers to the collection of a listener that the constructor added.
+    session.dispatch.after_commit.for_modify(session.dispatch).__class__ = _WithheldListeners
+    return session
 
 
 def before_commit(session: HandlerSession) -> None:
@@ -165,7 +181,8 @@ def close_session(session: HandlerSession, *, committed: bool | None) -> None:
     try:
         if committed and hooks.after_commit:
             with session.hook_context():
-                hooks.after_commit(session)
+                for hook in hooks.after_commit:
+                    hook(session)
         elif committed is False and (transaction := session.get_transaction()):
             with session.hook_context() if hooks.after_rollback or hooks.after_soft_rollback else nullcontext():
                 if session.is_active:  # a failed flush has already run this hook

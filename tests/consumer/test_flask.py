@@ -188,6 +188,22 @@ def test_commit_hooks_have_an_app_context(bank, app):
     assert seen == [("before", "bank"), ("after", "bank")]
 
 
+def test_after_commit_hook_does_not_run_at_a_savepoint(bank, app):
+    seen = []
+
+    def hook(_):
+        seen.append(bank.notes)
+
+    def handle(event, session):
+        with db.session.begin_nested():
+            db.session.add(Note(body="note"))
+        assert event.payload == 1
+
+    event.listen(db.session, "after_commit", hook)
+    bank.callback(event.remove, db.session, "after_commit", hook)
+    assert (run(bank, app, handle, handle), seen) == (["retry", "applied"], [["note"]])
+
+
 def test_workers_and_views_in_other_threads_have_their_own_sessions(bank, app):
     together = threading.Barrier(3, timeout=60)
 

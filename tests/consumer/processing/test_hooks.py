@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from sqlalchemy.event import listen
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.event import listen, remove
+from sqlalchemy.orm import Session, sessionmaker
 
 from consumer import Consumer, Execute, Reject
 from consumer.testing import Rehearsal
@@ -38,6 +38,26 @@ async def adds_async(event, session):
     adds(event, session)
 
 
+def adds_in_savepoint(event, session):
+    with session.begin_nested():
+        adds(event, session)
+
+
+async def adds_in_savepoint_async(event, session):
+    async with session.begin_nested():
+        adds(event, session)
+
+
+def leaves_savepoint_open(event, session):
+    session.begin_nested()
+    adds(event, session)
+
+
+def commits_transaction_object(event, session):
+    adds(event, session)
+    session.get_transaction().commit()
+
+
 def fail(_):
     raise ValueError("hook failed")
 
@@ -47,6 +67,38 @@ def test_commit_hooks_run_once_around_the_real_commit(bank, handler):
     factory, log = observed(bank)
     bank.run(handler, handler, session_factory=factory)
     assert log == [("before_commit", 0), ("after_commit", 1), ("before_commit", 1), ("after_commit", 2)]
+
+
+@pytest.mark.parametrize(
+    "handler", [adds_in_savepoint, adds_in_savepoint_async, leaves_savepoint_open, commits_transaction_object]
+)
+def test_after_commit_hook_ignores_commits_inside_the_transaction(bank, handler):
+    factory, log = observed(bank)
+    assert bank.run(handler, handler, session_factory=factory) == ["applied"] * 2
+    assert [notes for name, notes in log if name == "after_commit"] == [1, 2]
+
+
+def test_after_commit_hooks_of_the_instance_wait_for_the_real_commit(bank):
+    log = []
+
+    def removed(_):
+        log.append("removed")
+
+    class ListeningSession(Session):
+        def __init__(self, **options):
+            super().__init__(**options)
+            listen(self, "after_commit", lambda _: log.append(("constructor", len(bank.notes))))
+
+    def handle(event, session):
+        listen(session, "after_commit", removed)
+        with session.begin_nested():
+            adds(event, session)
+            listen(session, "after_commit", lambda _: log.append(("once", len(bank.notes))), once=True)
+        remove(session, "after_commit", removed)
+        assert event.payload == 1
+
+    assert bank.run(handle, handle, session_factory=ListeningSession) == ["retry", "applied"]
+    assert log == [("constructor", 1), ("once", 1)]
 
 
 @pytest.mark.parametrize("handler", [adds, commits, adds_async])
@@ -143,6 +195,14 @@ def test_rehearsal_runs_hooks_once(bank, consumer_has_factory):
     Rehearsal(consumer, factory).deliver(*events, shuffled=False, strict=False)
     expected = [("before_commit", 0), ("after_commit", 1), ("before_commit", 1), ("after_rollback", 1)]
     assert log == (expected if consumer_has_factory else [])
+
+
+def test_rehearsal_runs_no_after_commit_hook_at_a_savepoint(bank):
+    factory, log = observed(bank)
+    consumer = Consumer("bank", topics=["bank"], session_factory=factory)
+    consumer.on("noted")(adds_in_savepoint)
+    Rehearsal(consumer, factory).deliver(Event(topic="bank", type="noted", payload={}))
+    assert [notes for name, notes in log if name == "after_commit"] == [1]
 
 
 def test_rehearsal_raises_a_hooks_error(bank):

@@ -7,6 +7,7 @@ import psycopg
 import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.transaction import Atomic
+from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -39,6 +40,18 @@ def test_sqlalchemy_dispatch_used_by_sessions() -> None:
     assert session.dispatch.after_commit
     session.dispatch.after_commit(session)
     assert calls == [session]
+
+
+def test_sqlalchemy_listener_collection_used_by_sessions() -> None:
+    def listener(_: Session) -> None:
+        pass
+
+    session = Session()
+    listeners = session.dispatch.after_commit.for_modify(session.dispatch)
+    sqlalchemy.event.listen(session, "after_commit", listener)
+    assert type(listeners) is _ListenerCollection
+    assert session.dispatch.after_commit is listeners
+    assert list(listeners) == [listener]
 
 
 def test_sqlalchemy_event_key_used_by_other_connections() -> None:
