@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.types.hstore import register_hstore
 
 from outbox.errors import SettingsError
 from outbox.postgres.isolation import ReadCommittedCursor
@@ -136,12 +137,22 @@ def engine(
     """
     import sqlalchemy
 
-    return sqlalchemy.create_engine(
+    created = sqlalchemy.create_engine(
         "postgresql+psycopg://",
         creator=lambda: _connect(url, application, **connection),
         hide_parameters=True,
         **options,
     )
+    # SQLAlchemy looks up hstore on the first connection, and then relies on a connect argument that `creator` bypasses.
+    # Passing that argument on would hide the global psycopg adapters that the application registers after this call.
+    types = created.dialect.create_connect_args(created.url)[1]["context"].types
+
+    @sqlalchemy.event.listens_for(created, "connect")
+    def adapt_hstore(raw: psycopg.Connection[Any], _record: object) -> None:
+        if info := types.get("hstore"):
+            register_hstore(info, raw)
+
+    return created
 
 
 #: Oldest and newest tested PostgreSQL major versions.
