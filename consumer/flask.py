@@ -53,9 +53,9 @@ def init_app(consumer: Consumer, app: Flask) -> None:
         registry.createfunc = _SessionFactory(db.session, registry.createfunc)
     appcontext_pushed.connect(_on_push)
     config = SessionConfig.from_factory(db.session.session_factory).with_class(_FlaskSession)
-    options = {**config.options, "flask_app": app}
+    config = replace(config, framework_options={"flask_app": app}, framework_engine=engine)
     wrapper = partial(_in_app_context, app, db.session)
-    consumer.set_session_config(replace(config, options=options, engine=engine, outer_wrapper=wrapper))
+    consumer.set_session_config(replace(config, outer_wrapper=wrapper))
 
 
 def _in_app_context(

@@ -31,20 +31,22 @@ class EngineSettings:
 
     Attributes:
         local: PostgreSQL settings to apply in each handler's transaction.
+        engine: The engine that they were read from.
     """
 
     isolation_level: IsolationLevel | None = None
     local: dict[str, str] = field(default_factory=dict)
-    dialect: sqlalchemy.Dialect | None = None
+    engine: sqlalchemy.Engine | None = None
 
     def configure(self, raw: Connection) -> None:
         """Apply the client-side settings to an idle connection."""
         if self.isolation_level:
             raw.isolation_level = self.isolation_level
+        dialect = self.engine and self.engine.dialect
         # SQLAlchemy has no public accessors for these arguments of create_engine().
-        if dumps := getattr(self.dialect, "_json_serializer", None):
+        if dumps := getattr(dialect, "_json_serializer", None):
             set_json_dumps(dumps, raw)
-        if loads := getattr(self.dialect, "_json_deserializer", None):
+        if loads := getattr(dialect, "_json_deserializer", None):
             set_json_loads(loads, raw)
 
 
@@ -62,7 +64,7 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
             "check DATABASE_URL, or bind session_factory to the same database",
             engine.url.database, raw.info.dbname, extra={"action": "session_factory_mismatch"},
         )  # fmt: skip
-        return EngineSettings(dialect=engine.dialect)
+        return EngineSettings(engine=engine)
     try:
         if engine.dialect.is_async:
             with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop already
@@ -80,7 +82,7 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
         ours["transaction_isolation"],
     )
     known = (IsolationLevel.__members__.get(level.upper().replace(" ", "_")) for level in levels)
-    return EngineSettings(max(filter(None, known)), local, engine.dialect)  # the strictest
+    return EngineSettings(max(filter(None, known)), local, engine)  # the strictest
 
 
 def _query(engine: sqlalchemy.Engine) -> dict[str, str]:

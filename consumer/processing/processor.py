@@ -159,7 +159,7 @@ class Processor:
         return other
 
     def _new_transactions(self) -> Transactions:
-        return Transactions(self._engine, self._ledger, self._lock_wait, self._consumer.session_config.engine)
+        return Transactions(self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine)
 
     def process(
         self,

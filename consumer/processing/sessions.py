@@ -143,7 +143,7 @@ class _ScopedFactory(threading.local):
 
 def open_session(config: SessionConfig, connection: sqlalchemy.Connection) -> HandlerSession:
     """Create a Session that joins the connection's transaction."""
-    if config.engine and (schemas := config.engine.get_execution_options().get("schema_translate_map")):
+    if (engine := config.engine) and (schemas := engine.get_execution_options().get("schema_translate_map")):
         connection.execution_options(schema_translate_map=schemas)
     # close_resets_only: a reference that outlives the handler must not reach the next event's transaction.
     ours = {"bind": connection, "join_transaction_mode": "rollback_only", "autobegin": True, "close_resets_only": False}

@@ -11,7 +11,7 @@ import select
 import socket
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 import psycopg
@@ -44,7 +44,7 @@ class Transactions:
     """Begins and ends one transaction at a time. It takes a connection when it needs one, and keeps it until `close`.
 
     Args:
-        application: The engine of ``session_factory``, whose settings handlers get.
+        application: Returns the current engine of ``session_factory``, whose settings handlers get.
 
     Attributes:
         raw: The psycopg connection of the latest transaction.
@@ -58,10 +58,10 @@ class Transactions:
         engine: sqlalchemy.Engine,
         ledger: Ledger,
         lock_wait: LockWait,
-        application: sqlalchemy.Engine | None = None,
+        application: Callable[[], sqlalchemy.Engine | None] = lambda: None,
     ) -> None:
-        self._application = None if application is engine else application
-        self._settings: EngineSettings | None = None
+        self._application = application
+        self._settings = EngineSettings()
         self._engine, self._ledger, self._lock_wait = engine, ledger, lock_wait
         self._connection: sqlalchemy.Connection | None = None
         self._alias_finder = AliasFinder()
@@ -106,7 +106,7 @@ class Transactions:
         connection = self._connection
         assert connection is not None
         connection.info[_USED] = True
-        if self._settings and self._settings.local:
+        if self._settings.local:
             set_local(self.raw, **self._settings.local)
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
@@ -231,11 +231,13 @@ class Transactions:
 
     def _check_out(self) -> sqlalchemy.Connection:
         self.is_reused = False
+        application = self._application()
         connection = connect(self._engine)
         raw = self.raw = driver_connection(connection)
         try:
             self._django = self._alias_finder.find(raw)
-            self._settings = self._settings or read_engine_settings(self._application, raw)
+            if application not in (self._settings.engine, self._engine):
+                self._settings = read_engine_settings(application, raw)
             self._settings.configure(raw)
         except Exception as error:
             connection.invalidate()

@@ -17,9 +17,11 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlmodel.ext.asyncio.session import AsyncSession as SQLModelAsyncSession
 
 from consumer import Consumer
-from outbox import SettingsError
+from consumer.processing.processor import Processor
+from consumer.testing import Rehearsal
+from outbox import Event, SettingsError
 from outbox.errors import DatabaseUnavailable
-from tests.support.bank import Note, Wallet
+from tests.support.bank import Note, Wallet, delivery
 
 #: Has no tables, so any use of it fails.
 OTHER = create_engine("sqlite://")
@@ -142,6 +144,49 @@ def test_handlers_inherit_the_engines_settings(bank, create, maker, as_execution
     query = select(*settings, literal([Decimal("0.1")], JSONB))
     bank.run(*[lambda _, session: seen.extend(session.execute(query))] * 2, session_factory=maker(engine))
     assert seen == [("serializable", "Asia/Riyadh", "tenant", [Decimal("0.1")])] * 2
+
+
+@pytest.mark.parametrize("kind", ["sessionmaker", "scoped", "async"])
+def test_factory_may_be_configured_after_the_worker_has_connected(bank, kind):
+    factory = {"sessionmaker": sessionmaker(), "scoped": scoped_session(sessionmaker()), "async": async_sessionmaker()}
+    consumer, seen = Consumer("bank", topics=["bank"], session_factory=factory[kind]), []
+    query = select(*map(func.current_setting, ("transaction_isolation", "search_path")))
+    consumer.on("read")(lambda _, session: seen.append((*session.execute(query).one(), session.autoflush)))
+    processor = Processor(consumer, bank.engine())
+    processor.process([delivery("read")])
+
+    engine = (create_async_engine if kind == "async" else create_engine)(
+        bank.url.replace("postgresql:", "postgresql+psycopg:"),
+        connect_args={"options": "-c search_path=tenant"},
+        isolation_level="SERIALIZABLE",
+    )
+    factory[kind].configure(bind=engine, autoflush=False)
+    processor.process([delivery("read")])
+    assert seen == [("read committed", '"$user", public', True), ("serializable", "tenant", False)]
+
+
+def test_factory_may_be_configured_in_the_lifespan(bank):
+    consumer = Consumer("bank", topics=["bank"], session_factory=(factory := async_sessionmaker()))
+    consumer.on("noted")(lambda _, session: session.note())
+
+    @consumer.lifespan
+    def configure():
+        engine = OTHER.execution_options(schema_translate_map={None: "tenant"})
+        factory.configure(bind=engine, sync_session_class=RoutingSession)
+        yield
+
+    Rehearsal(consumer, sessionmaker(bank.engine())).deliver(Event(topic="bank", type="noted", payload={}))
+    assert bank.column("SELECT body FROM tenant.notes") == ["note"]
+
+
+def test_no_handler_runs_with_a_factory_that_became_unsupported(bank):
+    consumer = Consumer("bank", topics=["bank"], session_factory=(factory := sessionmaker(OTHER)))
+    consumer.on("noted")(lambda _, session: session.add(Note(body="note")))
+    processor = Processor(consumer, bank.engine())
+    factory.configure(binds={Note: create_engine("sqlite://")})
+    with pytest.raises(SettingsError, match="several engines"):
+        processor.process([delivery("noted")])
+    assert (bank.notes, bank.failures) == ([], [])
 
 
 def test_no_handler_runs_while_the_engines_settings_are_unknown(bank):
