@@ -11,6 +11,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
 
 import sqlalchemy
 from psycopg import IsolationLevel
@@ -23,6 +24,9 @@ from consumer.processing.errors import brief
 from outbox.errors import DatabaseUnavailable
 
 _log = logging.getLogger("consumer.process")
+
+#: Engines whose driver has been reported. Every handler thread reads the settings, and setdefault() picks one.
+_reported: WeakKeyDictionary[sqlalchemy.Engine, object] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +69,12 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
             engine.url.database, raw.info.dbname, extra={"action": "session_factory_mismatch"},
         )  # fmt: skip
         return EngineSettings(engine=engine)
+    if engine.driver != "psycopg" and _reported.setdefault(engine, token := object()) is token:
+        _log.warning(
+            "the application's engine uses %s, but handlers run on psycopg 3, which binds parameters differently, so "
+            "queries may fail or match other rows; use Consumer(database=...) to run them on the application's driver",
+            engine.driver, extra={"action": "session_factory_driver"},
+        )  # fmt: skip
     try:
         if engine.dialect.is_async:
             with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop already

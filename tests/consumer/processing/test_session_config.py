@@ -189,6 +189,24 @@ def test_no_handler_runs_with_a_factory_that_became_unsupported(bank):
     assert (bank.notes, bank.failures) == ([], [])
 
 
+@pytest.mark.parametrize(
+    ("create", "maker", "driver", "warnings"),
+    [
+        (create_engine, sessionmaker, "psycopg2", 1),
+        (create_async_engine, async_sessionmaker, "asyncpg", 1),
+        (create_engine, sessionmaker, "psycopg", 0),
+        (create_async_engine, async_sessionmaker, "psycopg", 0),
+    ],
+)
+def test_another_driver_is_reported_once(bank, caplog, create, maker, driver, warnings):
+    factory = maker(create(bank.url.replace("postgresql:", f"postgresql+{driver}:")))
+    for _worker in range(2):
+        assert bank.run(lambda *_: None, session_factory=factory) == ["applied"]
+    assert [(each.levelname, each.action) for each in caplog.records] == [
+        ("WARNING", "session_factory_driver")
+    ] * warnings
+
+
 def test_no_handler_runs_while_the_engines_settings_are_unknown(bank):
     engine = create_engine(bank.url.replace("postgresql:", "postgresql+psycopg:"), connect_args={"user": "missing"})
     with pytest.raises(DatabaseUnavailable, match="session_factory"):
