@@ -11,12 +11,13 @@ from contextlib import suppress
 import psycopg
 import pytest
 from sqlalchemy import NullPool, exc, insert, text
-from sqlalchemy.event import listen
+from sqlalchemy.event import listen, listens_for
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Execute
 from consumer.processing.processor import Processor
+from consumer.processing.sessions import HandlerSession
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Bank, Entry, Note, Wallet, delivery
 
 SQL_STEPS = {
@@ -134,7 +135,12 @@ class Application:
     def hooks(self, session, wallet, amount):
         session.add(Note(body=f"audited {amount}"))
         listen(session, "before_commit", lambda _: session.add_all([Note(body="audit") for _ in session.new]))
-        listen(session, "after_commit", lambda _: self.log.append(("committed", amount)))
+
+        @listens_for(session, "after_commit")
+        def committed(_):
+            # In the plain loop, SQLAlchemy also fires this event when a savepoint is released.
+            if isinstance(session, HandlerSession) or not session.in_nested_transaction():
+                self.log.append(("committed", amount))
 
     def service(self, session, wallet, amount):
         self.orm_credit(session, wallet, amount)
