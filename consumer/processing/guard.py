@@ -16,6 +16,7 @@ from consumer.ledger import Connection
 from consumer.ledger.session import transaction_tag
 from consumer.processing import driver_lock, timeouts
 from consumer.processing.pipeline import Statement, bind
+from consumer.processing.sql_text import text_of
 from outbox.errors import HandlerMisuse
 
 ROLLED_BACK = (
@@ -128,8 +129,7 @@ class Guard:
             return False
         if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
             guard._detect_escape()
-        text = query.as_string(cursor) if isinstance(query, sql.Composable) else query
-        statement = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
+        statement = text_of(query, cursor)
         if not _UNWINDS.match(statement):
             timeouts.raise_if_expired()
         if found := _ENDS_TRANSACTION.match(statement):
@@ -140,8 +140,8 @@ class Guard:
         if guard.deferred:  # it was not the last statement after all
             guard.deferred = None
             psycopg.Cursor(cursor.connection).execute(*guard._deferred_query)
-        elif guard.deferring and isinstance(text, str):
-            guard.defer(cursor, text, parameters)
+        elif guard.deferring and isinstance(query, str | sql.Composable):
+            guard.defer(cursor, statement, parameters)
         guard.used, guard.deferring = True, False
         return guard.deferred is not None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ import psycopg
 import pytest
 import sqlalchemy
 from psycopg import sql
+from psycopg.adapt import Dumper
+from psycopg.pq import Format
 from psycopg.rows import dict_row
 from sqlalchemy import text
 
@@ -110,6 +113,40 @@ def test_a_statement_that_ends_the_transaction_is_refused(
 
     assert Processor(bad(handler, raw=raw), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert (database.effects, database.processed) == (2, {"applied": 2, "waiting": 1})
+
+
+class _BinaryDumper(Dumper):
+    format, oid = Format.BINARY, psycopg.postgres.types["bytea"].oid
+
+    def dump(self, obj: Any) -> bytes:
+        return b"\x00"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="template strings need Python 3.14")
+@pytest.mark.parametrize(
+    ("source", "outcome"),
+    [
+        ('t"COMMIT"', RETRY),
+        ('t"/* a */ {composed:q}"', RETRY),
+        ('t"{nested:q} WORK"', RETRY),
+        ('t"SELECT {word}, {word:l} AS {word:i}"', APPLIED),
+        ('t"SELECT {binary_only:b}"', APPLIED),
+    ],
+)
+def test_template_string_is_checked_as_its_statement(
+    source: str, outcome: Any, database: Database, engine: sqlalchemy.Engine
+) -> None:
+    # Evaluated, because the literals are syntax errors before Python 3.14.
+    names = {"composed": sql.SQL("COMMIT"), "word": "COMMIT", "binary_only": 0j}
+    template = eval(source, names | {"nested": eval('t"COMMIT"')})  # noqa: S307
+
+    def handler(event: Envelope, connection: psycopg.Connection[Any]) -> None:
+        connection.adapters.register_dumper(complex, _BinaryDumper)
+        connection.execute(template)
+
+    consumer = bad(handler, raw=True)
+    assert Processor(consumer, engine).process(three()) == [APPLIED, outcome, APPLIED]
+    assert database.processed == ({"applied": 3} if outcome is APPLIED else {"applied": 2, "waiting": 1})
 
 
 def test_many_leading_comments_are_scanned_efficiently(database: Database, engine: sqlalchemy.Engine) -> None:

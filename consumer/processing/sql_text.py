@@ -1,0 +1,135 @@
+"""Recognize what a handler's SQL does to its transaction, from the text alone."""
+
+from __future__ import annotations
+
+import enum
+import re
+import sys
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+from psycopg import sql
+
+#: Longer statements usually contain their values, so they do not repeat.
+_MAX_CACHED_CHARACTERS = 4000
+#: Comments, quoted identifiers and string constants, in which keywords and semicolons have no meaning.
+_OPAQUE = re.compile(
+    r"""(?P<comment>--[^\n]*|/\*.*?\*/) | "[^"]*" | (?<![\w$])e'(?:[^'\\]++|\\.|'')*+' | '[^']*'
+        | (?<![\w$])\$(?P<tag>[^\W\d]\w*|)\$.*?\$(?P=tag)\$""",
+    re.DOTALL | re.VERBOSE,
+)
+_ENDS = re.compile(r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b")
+_CONTROL = re.compile(
+    r"""(?P<verb>savepoint|release|rollback) (?:\s+(?:work|transaction))? (?:\s+to)? (?:\s+savepoint)?
+        \s+"?(?P<name>[^"\s]+)"?$
+        | (?P<begin>begin|start\s+transaction)\b | set\s+transaction\s+isolation\b""",
+    re.VERBOSE,
+)
+_ISOLATION = re.compile(r"serializable|repeatable\s+read")
+_QUERY = re.compile(r"[(\s]*(select|with|values|table|show|fetch|explain)\b")
+_WRITES = re.compile(r"\binto\b|\bdelete\s+from\b|\bupdate\s+\S+(?:\s+\S+){0,2}?\s+set\b|\bpg_notify\b")
+_LOCKS = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bset_config\b|advisory_xact_lock")
+_SETS = re.compile(r"(set|reset|lock|declare|move|close|prepare|deallocate|listen|unlisten|pragma)\b")
+_CALL = re.compile(r'\b(\w+)"?\s*\(')
+_SET_LOCAL = re.compile(r"set\s+local\s+(time\s+zone|session\s+authorization|schema\b|[\w.\"]+)")
+_SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
+_SETTING_NAMES = {"time zone": "timezone", "session authorization": "session_authorization", "schema": "search_path"}
+
+
+class Effect(enum.IntEnum):
+    """What a rollback of a statement would undo."""
+
+    NONE = 0
+    STATE = 1  # locks, settings or cursors
+    WRITE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedSql:
+    """The properties of one or more statements. Unknown statements count as writes.
+
+    Attributes:
+        summary: The first words, without values.
+        ends_transaction: The keyword with which a statement ends the transaction, if one does.
+        control: For a single statement: ``savepoint``, ``release``, ``rollback`` (to a savepoint), ``begin``, or
+            ``isolation`` for SET TRANSACTION.
+        argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
+        calls: The functions that its queries call. `effect` assumes that they do not write.
+        local_settings: The settings that it changes for the rest of the transaction.
+    """
+
+    summary: str
+    effect: Effect = Effect.WRITE
+    ends_transaction: str = ""
+    control: str = ""
+    argument: str = ""
+    calls: frozenset[str] = frozenset()
+    local_settings: tuple[str, ...] = ()
+
+
+def text_of(query: Any, cursor: Any) -> str:
+    """Return the SQL of anything that a psycopg or psycopg2 cursor executes."""
+    if isinstance(query, str):
+        return query
+    if isinstance(query, bytes):
+        return query.decode(errors="replace")
+    if isinstance(query, getattr(sys.modules.get("string.templatelib"), "Template", ())):
+        return _template_text(query, cursor)
+    return str(query.as_string(cursor) if hasattr(query, "as_string") else query)
+
+
+def _template_text(template: Any, cursor: Any) -> str:
+    parts = []
+    for part in template:
+        if isinstance(part, str):
+            parts.append(part)
+        elif part.format_spec == "q":
+            parts.append(text_of(part.value, cursor))
+        elif part.format_spec in ("i", "l"):
+            parts.append(sql.as_string(type(template)(part), cursor))
+        else:  # a bound parameter, which may be large or have no text form
+            parts.append("%s")
+    return "".join(parts)
+
+
+def parse(text: str) -> ParsedSql:
+    return _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
+
+
+def _parse(text: str) -> ParsedSql:
+    text = text.lower()
+    statements = [each for part in _OPAQUE.sub(_blank, text).split(";") if (each := part.strip())]
+    words = re.match(r'(?:[a-z_"][\w."]*\s*){0,3}', statements[0] if statements else "")
+    summary = " ".join(words[0].split()) if words else ""
+    if ending := next(filter(None, map(_ENDS.match, statements)), None):
+        return ParsedSql(summary, ends_transaction=ending[1].upper())
+    if len(statements) == 1 and (found := _CONTROL.match(statements[0])):
+        level = _ISOLATION.search(statements[0])
+        control = found["verb"] or ("begin" if found["begin"] else "isolation")
+        return ParsedSql(summary, Effect.NONE, control=control, argument=found["name"] or (level[0] if level else ""))
+    names = [" ".join(found[1].replace('"', "").split()) for found in map(_SET_LOCAL.match, statements) if found]
+    names += [name for name, is_local in _SET_CONFIG.findall(text) if is_local == "true"]
+    return ParsedSql(
+        summary,
+        max(map(_effect, statements), default=Effect.NONE),
+        calls=frozenset(name for each in statements if _QUERY.match(each) for name in _CALL.findall(each)),
+        local_settings=tuple(_SETTING_NAMES.get(name, name) for name in names),
+    )
+
+
+_parse_cached = lru_cache(maxsize=1024)(_parse)
+
+
+def _blank(found: re.Match[str]) -> str:
+    if found["comment"]:
+        return " "
+    return re.sub(r"[\s;]", "_", found[0]) if found[0].startswith('"') else "''"
+
+
+def _effect(statement: str) -> Effect:
+    if not _QUERY.match(statement):
+        return Effect.STATE if _SETS.match(statement) else Effect.WRITE
+    if _WRITES.search(statement):
+        return Effect.WRITE
+    return Effect.STATE if _LOCKS.search(statement) else Effect.NONE
