@@ -26,17 +26,23 @@ __all__ = [
     "RetryLater",
     "first_time",
     "first_time_async",
+    "separate_transaction",
 ]
 
 if TYPE_CHECKING:
     from consumer.handlers import Consumer, Execute, FailureDetails, Order, Retry, RetryLater
     from consumer.idempotency import first_time, first_time_async
+    from consumer.processing.joined.separate import separate_transaction
 else:
 
     def __getattr__(name: str) -> object:
         """Import on first use, so that a relay can load `consumer.extension` without SQLAlchemy."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name == "separate_transaction":
+            from consumer.processing.joined.separate import separate_transaction
+
+            return separate_transaction
         from consumer import handlers, idempotency
 
         return getattr(idempotency if name.startswith("first_time") else handlers, name)

@@ -9,12 +9,13 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import psycopg
 
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
+from consumer.processing.joined.startup import default_settings
 from consumer.runtime.hosted import HostedWorker
 from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import RELEASE_SECONDS, try_release
@@ -129,10 +130,10 @@ class BackgroundServices:
             raise RuntimeError("these BackgroundServices are already running")
         settings, relay_settings = self._settings, self._relay_settings if self._relay else None
         try:
-            if settings is None:
-                settings = ConsumerSettings(**_shared_fields(relay_settings))  # type: ignore[arg-type]  # validated
+            shared = _shared_fields(settings or relay_settings) or default_settings(self._consumers)
+            settings = settings or ConsumerSettings(**shared)
             if self._relay and relay_settings is None:
-                relay_settings = RelaySettings(**_shared_fields(self._settings))  # type: ignore[arg-type]  # likewise
+                relay_settings = RelaySettings(**shared)
         except SettingsError as error:
             error.add_note(
                 "To run the application without servers, as in tests, use BackgroundServices(enabled=False)."
@@ -142,7 +143,7 @@ class BackgroundServices:
         return self._threads
 
 
-def _shared_fields(settings: ConsumerSettings | RelaySettings | None) -> dict[str, object]:
+def _shared_fields(settings: ConsumerSettings | RelaySettings | None) -> dict[str, Any]:
     """Return the settings on which a relay and its consumers must agree."""
     names = ("database_url", "redis_url", "key_prefix", "lanes")
     return {name: getattr(settings, name) for name in names} if settings else {}

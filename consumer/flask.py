@@ -41,6 +41,8 @@ def init_app(consumer: Consumer, app: Flask) -> None:
     Raises:
         SettingsError: The app does not use Flask-SQLAlchemy, or has no default database.
     """
+    if consumer.database is not None:
+        raise SettingsError(f"consumer {consumer.name}: database replaces init_app; remove this call")
     db = app.extensions.get("sqlalchemy")
     if not isinstance(db, SQLAlchemy):
         raise SettingsError(f"Flask app {app.name!r} has no Flask-SQLAlchemy extension; call db.init_app(app) first")

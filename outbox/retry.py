@@ -21,7 +21,7 @@ _FIRST_PAUSE_SECONDS: Final = 0.05
 _REMIND_SECONDS: Final = 30.0
 #: SQLSTATE prefixes that indicate a server problem rather than a bad statement: connection (08), resources (53),
 #: operator intervention and shutdown (57P), system (58), and demotion to a read-only replica (25006).
-_UNAVAILABLE_SQLSTATES: Final = ("08", "53", "57P", "58", "25006")
+UNAVAILABLE_SQLSTATES: Final = ("08", "53", "57P", "58", "25006")
 
 
 class Stop:
@@ -58,7 +58,7 @@ def is_database_unavailable(error: BaseException | None) -> bool:
         return False
     if error.sqlstate is None:  # client-side error: refused, timed out, reset
         return isinstance(error, psycopg.OperationalError | psycopg.InterfaceError)
-    return error.sqlstate.startswith(_UNAVAILABLE_SQLSTATES)
+    return error.sqlstate.startswith(UNAVAILABLE_SQLSTATES)
 
 
 def retry_until_done(

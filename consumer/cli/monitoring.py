@@ -30,6 +30,7 @@ from consumer.ledger import Ledger, Operations
 from consumer.ledger.inspection import failure_summaries, gap_summaries, pause_times, summarize_failures
 from consumer.operations.doctor import examine
 from consumer.operations.filters import parse_selection
+from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox.cli.commands import (
     AsJson,
@@ -157,5 +158,6 @@ def doctor(
     Example: as a deployment check: consumer doctor myapp.handlers:wallet --strict
     """
     limits = Limits(transaction_seconds=transaction_seconds)
-    findings = examine(load_or_report(target), load_settings(schema), limits)
+    consumer = load_or_report(target)
+    findings = examine(consumer, load_settings(schema, **default_settings([consumer])), limits)
     report(findings, as_json=as_json, strict=strict, everything=everything)

@@ -17,6 +17,7 @@ from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.operations.reconcile import Report
 from consumer.operations.reconcile import reconcile as compare
+from consumer.processing.joined.startup import default_settings
 from outbox import operations
 from outbox.cli import completion
 from outbox.cli.commands import (
@@ -73,8 +74,9 @@ def reconcile(
     Example: consumer reconcile myapp.handlers:wallet --days 1 --repair
     """
     consumer = load_or_report(target)
-    settings = load_settings(schema)
-    overrides: dict[str, Any] = {"schema_name": outbox_schema} if outbox_schema else {}
+    overrides: dict[str, Any] = default_settings([consumer])
+    settings = load_settings(schema, **overrides)
+    overrides |= {"schema_name": outbox_schema} if outbox_schema else {}
     if url := address_from_environment("OUTBOX_DATABASE_URL"):
         overrides["database_url"] = url
     relay_settings = RelaySettings(**overrides)

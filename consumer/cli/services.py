@@ -14,6 +14,7 @@ from consumer.cli.options import Schema, load_settings
 from consumer.cli.reloading import run_with_reload
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
+from consumer.processing.joined.startup import default_settings, disconnect_before_fork
 from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import draining
 from consumer.runtime.slots import allocate_slots, check_distinct
@@ -93,7 +94,7 @@ def run(
         return
     consumers = [load_or_report(target) for target in targets]
     check_distinct(consumers)
-    settings = _load_settings(schema, strict, processes=processes, threads=threads, concurrency=concurrency)
+    settings = _load_settings(consumers, schema, strict, processes=processes, threads=threads, concurrency=concurrency)
     if concurrency is None:
         concurrency = max(settings.concurrency, settings.threads) if threads is None else threads
     settings = settings.model_copy(update={"concurrency": concurrency})
@@ -107,11 +108,13 @@ def run(
         _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
 
 
-def _load_settings(schema: str | None, strict: bool, **options: int | None) -> ConsumerSettings:
+def _load_settings(
+    consumers: Sequence[Consumer], schema: str | None, strict: bool, **options: int | None
+) -> ConsumerSettings:
     """Load the settings. An error in an option's value names the flag as well as the variable."""
     given = {name: number for name, number in options.items() if number is not None}
     try:
-        return load_settings(schema, strict, **given)
+        return load_settings(schema, strict, **default_settings(consumers), **given)
     except SettingsError as error:
         message = str(error)
         for name in given:
@@ -137,6 +140,7 @@ def _forwarded_options(context: typer.Context) -> Iterator[str]:
 
 
 def _run_supervised(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
+    disconnect_before_fork(consumers)
     supervisor = Supervisor(
         consumers,
         settings,

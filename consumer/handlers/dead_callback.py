@@ -10,8 +10,7 @@ from functools import partial, wraps
 from typing import Any
 
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import is_asynchronous, session_annotation
-from outbox.envelope import Envelope
+from consumer.handlers.signatures import is_asynchronous, session_annotation, takes_session
 from outbox.errors import SettingsError
 
 
@@ -39,25 +38,26 @@ class DeadCallback:
         around: The consumer's wrapper, which also prepares the callback's session.
 
     Raises:
-        SettingsError: The function does not take three arguments, is a generator, or is async with `raw`.
+        SettingsError: The function takes other arguments, is a generator, or is async with `raw`.
     """
 
     def __init__(
         self, function: Callable[..., object], session: SessionConfig, *, raw: bool, timeout_seconds: float
     ) -> None:
+        self.takes_session = takes_session(partial(function, None)) if callable(function) else True
         try:
             with suppress(ValueError, NameError):  # a builtin, or an annotation that only type checkers can resolve
-                inspect.signature(function).bind(None, None, None)
+                inspect.signature(function).bind(*[None] * (2 + self.takes_session))
         except TypeError as error:
-            raise SettingsError(f"must take three positional arguments, (event, failure, session): {error}") from None
-        self._function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
+            raise SettingsError(f"must take (event, failure) or (event, failure, session): {error}") from None
+        self.function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
         self.around: Callable[[Any, Any], Any] | None = None
         self.asynchronous = is_asynchronous(function, raw)
         self.set_session_config(session)
 
     def set_session_config(self, config: SessionConfig) -> None:
-        self.session = config.with_class(session_annotation(partial(self._function, None)))
+        self.session = config.with_class(session_annotation(partial(self.function, None)))
 
-    def bind(self, failure: FailureDetails) -> Callable[[Envelope, Any], object]:
+    def bind(self, failure: FailureDetails) -> Callable[..., object]:
         """Return the callback with the arguments of a handler."""
-        return wraps(self._function)(lambda event, session: self._function(event, failure, session))
+        return wraps(self.function)(lambda event, *session: self.function(event, failure, *session))

@@ -11,6 +11,7 @@ from consumer.handlers.options import Order, Retry
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.validation import (
+    check_database,
     check_hook,
     check_method,
     check_name,
@@ -19,6 +20,7 @@ from consumer.handlers.validation import (
     check_sources,
     check_start,
     check_timeout,
+    check_transaction,
     check_type,
     warn_of_pattern,
 )
@@ -29,11 +31,10 @@ Handler = Callable[[Any, Any], object]
 Lifespan = Callable[
     [], Iterator[object] | AsyncIterator[object] | AbstractContextManager[object] | AbstractAsyncContextManager[object]
 ]
-F = TypeVar("F", bound=Handler)
-J = TypeVar("J", bound=Handler | Callable[[Any], object])
+F = TypeVar("F", bound=Handler | Callable[[Any], object])
 W = TypeVar("W", bound=Wrapper)
 L = TypeVar("L", bound=Lifespan)
-_Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object])
+_Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object] | Callable[[Any, Any], object])
 
 
 class Consumer:
@@ -47,7 +48,10 @@ class Consumer:
         start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
             outbox retains. By default it begins with the events still in Redis, and reports any that it skipped.
         retry: The default retry policy for its handlers.
-        session_factory: The application's sessionmaker, async_sessionmaker, scoped_session or Session subclass.
+        database: The application's SQLAlchemy engine, sessionmaker or scoped session, sync or async; Flask-SQLAlchemy's
+            ``db``; or a Django alias. Everything that a handler does through it joins the event's transaction. It is
+            read when a worker starts. By default, handlers run on a psycopg connection of the consumer.
+        session_factory: Instead of `database`: a sessionmaker, async_sessionmaker, scoped_session or Session subclass.
             Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
 
     Attributes:
@@ -55,7 +59,7 @@ class Consumer:
         dead_callback: The callback registered with `on_dead`, if any.
 
     Raises:
-        SettingsError: The name, a topic, a queue or `start` is invalid, or both topics and queues are given.
+        SettingsError: An argument is invalid, or both topics and queues are given.
     """
 
     def __init__(
@@ -66,6 +70,7 @@ class Consumer:
         queues: Iterable[str] = (),
         start: Literal["earliest"] | None = None,
         retry: Retry | None = None,
+        database: object = None,
         session_factory: Callable[..., Any] | None = None,
     ) -> None:
         check_name(name)
@@ -75,6 +80,8 @@ class Consumer:
         check_start(start, has_queues=self.has_queues)
         self.start = start
         self.retry = check_retry(self.name, retry) or Retry()
+        check_database(name, database, session_factory)
+        self.database = database
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
@@ -90,26 +97,29 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
     ) -> Callable[[F], F]:
-        """Register the handler of an event type: ``handler(event, session)``.
+        """Register the handler of an event type: ``handler(event)`` or ``handler(event, session)``, which may be async.
 
-        Each call has its own transaction, which also writes the ledger row, and a new Session of the annotated class.
-        ``session.commit()`` flushes, but the transaction commits when the handler returns. If the handler raises or
-        rolls back, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters it.
-        The handler may return its last statement as an `Execute`, which saves a round trip.
+        Each call has its own transaction, which also writes the ledger row, and commits when the handler returns. If
+        the handler raises, nothing is applied and the event is retried (see `Retry`); `consumer.Reject` dead-letters
+        it. The handler may return its last statement as an `Execute`.
 
-        An ``async def`` handler gets an AsyncSession in the same transaction. If the event is annotated with
-        ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are dead-lettered immediately.
+        With ``database``, the session is an ordinary one from the application, or Django's connection. Otherwise it is
+        a new Session or AsyncSession of the annotated class, whose ``commit()`` only flushes and whose ``rollback()``
+        fails the event.
+
+        If the event is annotated with ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are
+        dead-lettered immediately.
 
         Args:
             type: The exact event type, or ``"*"`` for every type that has no handler of its own and is not ignored.
             order: See `Order`.
-            raw: Pass the psycopg connection instead of a SQLAlchemy Session.
+            raw: Pass the psycopg connection, or the DB-API connection of ``database``, instead of a session.
             retry: Overrides the consumer's retry policy.
             timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried
                 according to `retry`. Default: no limit.
 
         Raises:
-            SettingsError: The type is already handled or ignored; the function does not take two arguments, is a
+            SettingsError: The type is already handled or ignored; the function takes other arguments, is a
                 generator, or is async with `raw` or without greenlet; or an annotation or argument is invalid.
         """
         return self._register("on", type, retry, timeout_seconds, order=order, raw=raw)
@@ -142,17 +152,23 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
         raw: bool = False,
-    ) -> Callable[[J], J]:
+        transaction: bool | None = None,
+    ) -> Callable[[F], F]:
         """Register the handler of a job type: ``handler(job, session)``. This is the equivalent of `on` for queues.
 
         The return value (up to 64 KiB of JSON) is the job's result; see `outbox.jobs.state`. Changes in the session's
         database take effect once, but external effects may repeat after a crash: use the job's ID as an idempotency
-        key. A handler that takes only the job, ``handler(job)``, runs without a transaction and at least once.
+        key.
+
+        Args:
+            transaction: Whether the handler runs in a transaction. Without one it holds no connection, and takes effect
+                at least once. By default it has one if it takes a session, and none if it takes only the job.
 
         Raises:
-            SettingsError: As for `on`, the consumer reads topics, or `raw` is set for a handler without a session.
+            SettingsError: As for `on`, the consumer reads topics, or the handler takes a session without a transaction.
         """
-        return self._register("job", type, retry, timeout_seconds, raw=raw)
+        check_transaction(self.name, transaction)
+        return self._register("job", type, retry, timeout_seconds, raw=raw, transaction=transaction)
 
     @overload
     def on_dead(self, function: _Callback, /) -> _Callback: ...
@@ -164,8 +180,8 @@ class Consumer:
         """Register a callback that commits with each dead letter: ``callback(event, failure, session)``.
 
         `failure` is a `FailureDetails`. The payload is never converted to a handler's type, which it may not match. The
-        session, `raw` and `timeout_seconds` are as for `on`. If the callback fails, its writes are rolled back and the
-        dead letter is kept. It is not called for undecodable entries.
+        optional session, `raw` and `timeout_seconds` are as for `on`. If the callback fails, its writes are rolled back
+        and the dead letter is kept. It is not called for undecodable entries.
 
         Raises:
             SettingsError: The consumer already has a callback, or the function or an argument is invalid.
@@ -230,7 +246,8 @@ class Consumer:
         *,
         order: Order = Order.ANY,
         raw: bool = False,
-    ) -> Callable[[J], J]:
+        transaction: bool | None = True,
+    ) -> Callable[[F], F]:
         check_type(self.name, type)
         check_method(self.name, method, has_queues=self.has_queues)
         check_order(self.name, order)
@@ -240,9 +257,9 @@ class Consumer:
             warn_of_pattern(self.name, type)
         retry = check_retry(self.name, retry) or self.retry
 
-        def register(function: J) -> J:
+        def register(function: F) -> F:
             handler = Registered(function, order, raw, method == "on_batch", retry, timeout_seconds)
-            self._table.add(type, handler, self.session_config, self.wrapper, job=method == "job")
+            self._table.add(type, handler, self.session_config, self.wrapper, transaction=transaction)
             return function
 
         return register
@@ -270,6 +287,11 @@ class Consumer:
         return [*self._table.handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
 
     @property
+    def transactional_functions(self) -> list[Registered | DeadCallback]:
+        """The handlers that run in a transaction, and the `on_dead` callback."""
+        return [each for each in self._functions if isinstance(each, DeadCallback) or each.transactional]
+
+    @property
     def has_catch_all(self) -> bool:
         """Whether a handler is registered for ``"*"``."""
         return CATCH_ALL in self._table.handlers
@@ -286,7 +308,7 @@ class Consumer:
 
     @property
     def is_transactional(self) -> bool:
-        """Whether every handler takes a session."""
+        """Whether every handler runs in a transaction."""
         return all(handler.transactional for handler in self._table.handlers.values())
 
     @property

@@ -50,9 +50,9 @@ def is_asynchronous(function: object, raw: bool, transactional: bool = True) -> 
     return True
 
 
-def takes_session(function: Callable[..., object]) -> bool:
-    """Return False if a job handler can be called with the job alone, and not with a session as well."""
-    return _accepts(function, 2) or not _accepts(function, 1)
+def takes_session(function: Callable[..., object], *, optional: bool = False) -> bool:
+    """Return whether to pass a session after the event. With `optional`, only a function that requires one gets it."""
+    return not _accepts(function, 1) or (_accepts(function, 2) and not optional)
 
 
 def check_context_function(function: Callable[..., object], parameters: tuple[str, ...], *, allow_async: bool) -> None:
@@ -84,11 +84,11 @@ def _accepts(function: Callable[..., object], count: int) -> bool:
     return True
 
 
-def payload_of(function: Callable[..., object], batch: bool, transactional: bool = True) -> Payload | None:
+def payload_of(function: Callable[..., object], batch: bool, has_session: bool = True) -> Payload | None:
     """Return the payload type from a handler's annotation, or None if it specifies none.
 
     Raises:
-        SettingsError: The handler does not take two arguments, or its annotation is unresolvable or invalid.
+        SettingsError: The handler takes other arguments, or its annotation is unresolvable or invalid.
     """
     if not callable(function):
         raise SettingsError("cannot be called")
@@ -96,12 +96,11 @@ def payload_of(function: Callable[..., object], batch: bool, transactional: bool
         signature = _signature(function)
     except (TypeError, ValueError):  # some builtins have no signature
         return None
-    expected = "(events, session)" if batch else "(event, session)"
+    expected = "(events) or (events, session)" if batch else "(event) or (event, session)"
     try:
-        signature.bind(*[None] * (2 if transactional else 1))
+        signature.bind(*[None] * (2 if has_session else 1))
     except TypeError as error:
-        hint = "; only job handlers may omit the session" if _accepts(function, 1) else ""
-        raise SettingsError(f"must take two positional arguments, {expected}: {error}{hint}") from None
+        raise SettingsError(f"must take one or two positional arguments, {expected}: {error}") from None
     first = next(iter(signature.parameters.values()))
     if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
         return None

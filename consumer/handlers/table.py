@@ -26,7 +26,8 @@ class Registered:
 
     Attributes:
         payload: The payload type from its annotation.
-        transactional: False for a job handler that takes only the job.
+        transactional: False for a job handler that runs without a transaction.
+        takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
     """
 
@@ -41,6 +42,10 @@ class Registered:
     session: SessionConfig = field(default_factory=SessionConfig)
     transactional: bool = True
     around: Wrapper | None = None
+    takes_session: bool = True
+
+    def call(self, argument: object, session: object) -> object:
+        return self.function(argument, session) if self.takes_session else self.function(argument)
 
     def typed(self, event: Envelope) -> Envelope:
         """Return the event with its payload converted to the annotated type.
@@ -59,8 +64,19 @@ class HandlerTable:
         self.handlers: dict[str, Registered] = {}
         self.ignored: set[str] = set()
 
-    def add(self, type: str, handler: Registered, config: SessionConfig, wrapper: Wrapper | None, *, job: bool) -> None:
+    def add(
+        self,
+        type: str,
+        handler: Registered,
+        config: SessionConfig,
+        wrapper: Wrapper | None,
+        *,
+        transaction: bool | None,
+    ) -> None:
         """Store `handler`, completed with the options that its function's signature determines.
+
+        Args:
+            transaction: Whether it runs in a transaction. If None, it does if it takes a session.
 
         Raises:
             SettingsError: The type is already handled or ignored, or the signature is invalid.
@@ -69,11 +85,14 @@ class HandlerTable:
             raise SettingsError(f"consumer {self._name}: {type!r} already has a handler or is ignored")
         function = handler.function
         try:
-            transactional = not job or takes_session(function)
-            if handler.raw and not transactional:
-                raise SettingsError("takes only the job, so raw=True has no effect: take (job, connection)")
+            has_session = takes_session(function, optional=transaction is False)
+            transactional = has_session if transaction is None else transaction
+            if has_session and not transactional:
+                raise SettingsError("takes a session, but has transaction=False: take only the job")
+            if handler.raw and not has_session:
+                raise SettingsError("takes only the event or job, so raw=True has no effect: take a connection too")
             asynchronous = is_asynchronous(function, handler.raw, transactional)
-            payload = payload_of(function, handler.batch, transactional)
+            payload = payload_of(function, handler.batch, has_session)
         except SettingsError as error:
             name = getattr(function, "__qualname__", function)
             raise SettingsError(f"consumer {self._name}: the handler of {type!r}, {name}, {error}") from error.__cause__
@@ -84,6 +103,7 @@ class HandlerTable:
             payload=payload,
             session=session,
             transactional=transactional,
+            takes_session=has_session,
             around=session.wrap(wrapper),
         )
 

@@ -10,9 +10,20 @@ from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.signatures import check_context_function
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
+from outbox.postgres.drivers import is_instance
 from outbox.transport import CONSUMER_NAME
 
 _log = logging.getLogger("consumer.handlers")
+
+_DATABASE_CLASSES = (
+    ("sqlalchemy", "Engine"),
+    ("sqlalchemy.orm", "sessionmaker"),
+    ("sqlalchemy.orm", "scoped_session"),
+    ("sqlalchemy.ext.asyncio", "AsyncEngine"),
+    ("sqlalchemy.ext.asyncio", "async_sessionmaker"),
+    ("sqlalchemy.ext.asyncio", "async_scoped_session"),
+    ("flask_sqlalchemy", "SQLAlchemy"),
+)
 
 
 def check_name(name: str) -> None:
@@ -104,3 +115,28 @@ def warn_of_pattern(consumer: str, type: str) -> None:
             'register a handler for "*", which receives all other types',
             consumer, type, extra={"action": "type_pattern"},
         )  # fmt: skip
+
+
+def is_database(value: object) -> bool:
+    """Return whether it is one of the SQLAlchemy objects that ``Consumer(database=…)`` takes."""
+    return any(is_instance(value, module, name) for module, name in _DATABASE_CLASSES)
+
+
+def check_database(consumer: str, database: object, session_factory: object) -> None:
+    """Check only the type. `consumer.processing.joined` reads the value at start-up."""
+    if database is None:
+        return
+    if session_factory is not None:
+        raise SettingsError(f"consumer {consumer}: database replaces session_factory; pass only database")
+    is_alias = isinstance(database, str) and database and "://" not in database and "=" not in database
+    if not (is_alias or is_database(database)):
+        given = "a URL or an empty string" if isinstance(database, str) else type(database).__name__
+        raise SettingsError(
+            f"consumer {consumer}: database must be the application's SQLAlchemy engine, sessionmaker or scoped "
+            f'session, Flask-SQLAlchemy\'s db, or a Django alias such as "default", not {given}'
+        )
+
+
+def check_transaction(consumer: str, transaction: object) -> None:
+    if not isinstance(transaction, bool | None):
+        raise SettingsError(f"consumer {consumer}: transaction must be True, False or None, got {transaction!r}")

@@ -10,6 +10,7 @@
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `session`: settings and identity of the database session.
+* `catalog`: deferrable constraints and functions of the application.
 * `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
 * `inspection`: read-only queries for the outbox commands.
 * `roles`: privileges.

@@ -28,6 +28,9 @@ from consumer.ledger.statements import (
 )
 from consumer.ledger.versions import Entity
 
+#: A statement with ``$n`` placeholders, and its values.
+Claim = tuple[str, Sequence[str | int]]
+
 
 class ClaimResult(enum.Enum):
     """The result of `ProcessedMessages.claim_one`."""
@@ -130,14 +133,12 @@ class ProcessedMessages(ConsumerQueries):
         """
     )
 
-    def claim_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> tuple[str, list[str]]:
+    def claim_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Claim:
         """Like `claim_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex, *key]
-        return qualify(self.schema, self._CLAIM_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
+        return qualify(self.schema, self._CLAIM_KEYED), [*values, lock_id(self.schema, self.consumer, key)]
 
-    def claim_one(
-        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
-    ) -> tuple[str, list[str]]:
+    def claim_one(self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float) -> Claim:
         """Return a statement (``$n`` placeholders) and its values: `claim` for one event, yielding a `ClaimResult`.
 
         With an entity, it also locks the version row and advances it if `version` is in order.
@@ -145,7 +146,7 @@ class ProcessedMessages(ConsumerQueries):
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
         if entity is None:
             return qualify(self.schema, self._CLAIM_UNORDERED), values
-        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, str(version)]
+        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, version]
 
     def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
         """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.

@@ -23,6 +23,14 @@ CONSUMING: Final[Privileges] = {
     "consumer_workers": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_lanes": "SELECT, INSERT, UPDATE, DELETE",
 }
+#: The part of those that is used in a handler's transaction, and so by the application's role with ``database=``.
+HANDLING: Final[Privileges] = {
+    "processed_messages": "SELECT, INSERT, UPDATE",
+    **{
+        table: CONSUMING[table]
+        for table in ("entity_versions", "message_failures", "dead_letters", "consumer_key_backlog")
+    },
+}
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
 DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from consumer.ledger.statements import Connection, execute
 
@@ -63,6 +63,20 @@ def identify(connection: Connection) -> tuple[str, str]:
     with connection.transaction():
         [(identity, search_path)] = execute(connection, f"SELECT {_IDENTITY}, current_setting('search_path')")
     return identity, search_path
+
+
+class Description(NamedTuple):
+    """A connection's database: the first value of `identify`, its address for messages, and the current role."""
+
+    identity: str
+    address: str
+    role: str
+
+
+def describe(connection: Connection) -> Description:
+    address = "format('%I on port %s', current_database(), current_setting('port'))"
+    [row] = execute(connection, f"SELECT {_IDENTITY}, {address}, current_user::text")
+    return Description(*row)
 
 
 def database_identity(cursor: Any) -> str:

@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -40,6 +40,24 @@ _TABLES = (
     "consumer_workers",
     "consumer_lanes",
 )
+
+
+class ApplicationConnection:
+    """Takes the place of a `Connection` in the statements of a handler's transaction, on any driver.
+
+    Values are sent as literals, because the drivers disagree on placeholders and types. Results are lists of rows.
+    """
+
+    def __init__(self, query: Callable[[str], list[tuple[Any, ...]]]) -> None:
+        self._query = query
+
+    def execute(self, query: str, parameters: Any = None) -> Any:
+        return _Rows(self._query(query if parameters is None else with_literals(query, parameters)))
+
+
+class _Rows(list[tuple[Any, ...]]):
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        return self
 
 
 class ConsumerQueries:
@@ -92,14 +110,23 @@ def with_lock_timeout(statement: str, columns: str = "work.*") -> str:
 
 
 def execute(
-    connection: Connection, query: Any, parameters: Any = None, *, binary: bool = False
+    connection: Connection | ApplicationConnection, query: Any, parameters: Any = None, *, binary: bool = False
 ) -> psycopg.Cursor[tuple[Any, ...]]:
     """Execute with tuple rows. A `row_factory` set by a handler could make a duplicate appear new.
 
     Args:
         binary: Required for dates, whose text form psycopg parses only in the ISO DateStyle.
     """
+    if isinstance(connection, ApplicationConnection):
+        return connection.execute(query, parameters)  # type: ignore[no-any-return]  # iterated like a cursor
     return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
+
+
+def with_literals(query: str, parameters: Any) -> str:
+    """Replace ``%s`` or ``%(name)s`` with values that psycopg has quoted, independently of server settings."""
+    if isinstance(parameters, Mapping):
+        return query % {name: sql.quote(value) for name, value in parameters.items()}
+    return query % tuple(map(sql.quote, parameters))
 
 
 def milliseconds(seconds: float) -> str:

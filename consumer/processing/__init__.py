@@ -15,17 +15,19 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `runner`: runs the units and recovers from failed transactions.
 * `transactions`, `pipeline`: the group's transactions, and several statements per round trip.
 * `bookkeeping`: writes ledger rows, versions, retries and dead letters.
+* `joined`: the counterparts of `transactions` and `invocation` on the application's connection (``database=``).
 * `key_order`: the `Order.KEY` keys that cannot advance.
 * `direct_jobs`: checks and records jobs without a transaction.
 * `on_dead`: commits a dead letter together with the consumer's callback.
 * `invocation`, `without_transaction`, `calls`, `timeouts`: one handler call, its wrapper and its timeout.
-* `event_loop`, `async_calls`: the process's event loop, and timeouts on it.
+* `event_loop`, `async_calls`, `async_tasks`: the process's event loop, timeouts on it, and a handler's tasks.
 * `async_transaction`, `async_session`, `async_savepoints`, `suspension`: async handlers in a transaction.
 * `lifespan`: the consumer's start-up and shutdown code.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.
 * `django_orm`: makes Django's ORM join the transaction.
 * `other_connections`, `flask_sessions`: report writes that are outside the transaction.
 * `guard`: keeps a handler inside the transaction.
+* `sql_text`: what a statement does to its transaction.
 * `driver_lock`: access to psycopg's connection lock.
 * `errors`, `outcomes`, `reporting`: classify a failure, choose between retry and dead letter, and log the result.
 * `advice`: suggests fixes for known errors of other libraries.

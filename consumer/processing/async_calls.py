@@ -26,7 +26,13 @@ timeouts.never_interrupt(__file__)
 
 
 class TrackedSteps(Coroutine[Any, Any, Any]):
-    """Wraps a task's coroutine, and records in `AsyncCall.running` while one of its steps is executing."""
+    """Wraps a task's coroutine, and records in `AsyncCall.running` while one of its steps is executing.
+
+    Attributes:
+        owned: It must end with the call: the application started it, or it has used the handler's Session.
+    """
+
+    owned = True
 
     def __init__(self, call: AsyncCall, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._call, self._coroutine = call, coroutine

@@ -12,13 +12,11 @@ from __future__ import annotations
 import asyncio
 import queue
 import sqlite3
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from contextvars import ContextVar
 from functools import partial
-from types import FrameType
 from typing import Any, TypeVar
 
 import psycopg
@@ -26,8 +24,8 @@ from sqlalchemy.orm import Session, scoped_session
 
 from consumer.handlers import Registered
 from consumer.processing import driver_lock, sessions, timeouts
-from consumer.processing.async_calls import AsyncCall
 from consumer.processing.async_savepoints import SavepointTracker
+from consumer.processing.async_tasks import OwningCall
 from consumer.processing.calls import Contained
 from consumer.processing.event_loop import is_on_loop, process_loop, run_in_this_thread
 from consumer.processing.suspension import SuspendableSteps
@@ -35,10 +33,6 @@ from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
 
-#: Time allowed for a handler's leftover tasks to finish once they are cancelled.
-_CANCEL_SECONDS = 5.0
-#: Packages that start tasks on behalf of their caller.
-_TASK_PACKAGES = sys.stdlib_module_names | {"anyio"}
 _FOREIGN_USE = "a handler's session can be used only during its call, by the handler and the tasks that it starts"
 
 _current: ContextVar[TransactionCall | None] = ContextVar("transaction_call", default=None)
@@ -50,15 +44,14 @@ class _HandlerSteps(SuspendableSteps):
     """A task that was started during a call.
 
     Attributes:
-        owned: It must end with the call: the application started it, or it has used the Session.
         cancels_statements: It is in an AsyncSession method, so a cancellation also cancels its statement.
     """
 
     _call: TransactionCall
 
-    def __init__(self, call: TransactionCall, coroutine: Coroutine[Any, Any, Any], *, owned: bool) -> None:
+    def __init__(self, call: TransactionCall, coroutine: Coroutine[Any, Any, Any]) -> None:
         super().__init__(call, coroutine)
-        self.owned, self.cancels_statements = owned, False
+        self.cancels_statements = False
 
     def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
         call = self._call
@@ -83,7 +76,7 @@ class _HandlerSteps(SuspendableSteps):
             call.end_turn(self)
 
 
-class TransactionCall(AsyncCall):
+class TransactionCall(OwningCall):
     """One async handler call, or the after-commit hooks that follow one.
 
     Args:
@@ -91,6 +84,7 @@ class TransactionCall(AsyncCall):
     """
 
     running: _HandlerSteps | None
+    _tasks: dict[asyncio.Task[Any], _HandlerSteps]  # type: ignore[assignment]  # see `_task_steps`
 
     def __init__(
         self,
@@ -100,14 +94,11 @@ class TransactionCall(AsyncCall):
         overdue: Callable[[], object],
         scoped: scoped_session[Any] | None = None,
     ) -> None:
-        super().__init__(handler.timeout_seconds, overdue)
+        super().__init__(handler, overdue)
         self.session, self.scoped, self._raw = session, scoped, raw
-        function = getattr(handler.function, "func", handler.function)  # unwraps functools.partial
-        self._package = str(getattr(function, "__module__", "")).partition(".")[0]
-        self._tasks: dict[asyncio.Task[Any], _HandlerSteps] = {}
         self._turns: dict[_HandlerSteps, asyncio.Future[None]] = {}  # the first has the Session; the others wait
         self._requests: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._canceller: _StatementCanceller | None = None
+        self._canceller: timeouts.StatementCanceller | None = None
         self.flushes = 0
         self.savepoints: SavepointTracker | None = None  # created with the first task
 
@@ -171,42 +162,16 @@ class TransactionCall(AsyncCall):
     def expire(self) -> None:
         super().expire()
         if isinstance(self._raw, psycopg.Connection):
-            self._canceller = _StatementCanceller(self._raw)
+            self._canceller = timeouts.StatementCanceller(self._raw)
 
     # --- event loop ---
 
     async def without_leftovers(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Await a handler, and cancel the tasks that it has left running.
-
-        Raises:
-            HandlerMisuse: There were such tasks, or a savepoint discarded another task's work. Either way, work would
-                be missing from the transaction.
-        """
-        try:
-            result = await call()
-        finally:
-            for _ in range(2):  # asyncio closes abandoned generators in tasks: one iteration creates, one runs them
-                await asyncio.sleep(0)
-            left = self.owned_tasks()
-            for task in left:
-                self._tasks[task].cancels_statements = True
-                task.cancel()
-            if left:
-                await asyncio.wait(left, timeout=_CANCEL_SECONDS)
-            for task in left:
-                if task.done() and not task.cancelled():
-                    task.exception()  # retrieved, so that asyncio does not log it
-        if left:
-            raise HandlerMisuse(
-                f"the handler has left {len(left)} of its tasks running, which were cancelled: await them, use a "
-                "TaskGroup, or start long-lived tasks in the consumer's lifespan"
-            )
+        """Also raise HandlerMisuse if a savepoint has discarded another task's work."""
+        result = await super().without_leftovers(call)
         if self.savepoints:
             self.savepoints.check()
         return result
-
-    def owned_tasks(self) -> list[asyncio.Task[Any]]:
-        return [task for task, steps in self._tasks.items() if steps.owned and not task.done()]
 
     def take_turn(self, *, cancellable: bool = False) -> None:
         """Wait until the running task has the Session, and record that it uses it."""
@@ -258,11 +223,11 @@ class TransactionCall(AsyncCall):
         """Replaces psycopg's ``Connection.wait``, through which all of the connection's I/O passes."""
         if not is_on_loop():
             return wait(*arguments, **options)
-        steps, cancellers = self.running, list[_StatementCanceller]()
+        steps, cancellers = self.running, list[timeouts.StatementCanceller]()
 
         def cancel_statement() -> None:
             if steps and steps.cancels_statements and not cancellers:
-                cancellers.append(_StatementCanceller(self._raw))
+                cancellers.append(timeouts.StatementCanceller(self._raw))
 
         try:
             return self.in_worker(partial(wait, *arguments, **options), cancel_statement)
@@ -281,31 +246,17 @@ class TransactionCall(AsyncCall):
             self.flushes -= 1
 
     def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> _HandlerSteps:
-        return _HandlerSteps(self, coroutine, owned=True)
+        return _HandlerSteps(self, coroutine)
 
-    def _create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        if self.ended or not asyncio.iscoroutine(coroutine):
-            return asyncio.Task(coroutine, **options)
-        steps = _HandlerSteps(self, coroutine, owned=self._is_application(sys._getframe(1)))
+    def _task_steps(self, coroutine: Coroutine[Any, Any, Any]) -> _HandlerSteps:
+        steps = _HandlerSteps(self, coroutine)
         self.savepoints = self.savepoints or SavepointTracker(self.session)
         self.savepoints.task_started(steps, self.running)
-        task = asyncio.Task(steps, **options)
-        self._tasks[task] = steps
-        task.add_done_callback(self._tasks.pop)
-        return task
+        return steps
 
-    def _is_application(self, frame: FrameType | None) -> bool:
-        """Return whether the application is starting a task, and not a library that may share it between handlers."""
-        while frame is not None:
-            module = str(frame.f_globals.get("__name__"))
-            package = module.partition(".")[0]
-            if module == "consumer.processing.event_loop" or (package in _TASK_PACKAGES and package != self._package):
-                frame = frame.f_back
-                continue
-            return package == self._package or not any(
-                directory in frame.f_code.co_filename for directory in ("/site-packages/", "/dist-packages/")
-            )
-        return False
+    def _cancel_leftover(self, task: asyncio.Task[Any]) -> None:
+        self._tasks[task].cancels_statements = True
+        task.cancel()
 
 
 async def _awaited(call: Callable[[], Awaitable[_T]]) -> _T:
@@ -342,22 +293,3 @@ class _ConnectionLock:
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
-
-
-class _StatementCanceller:
-    """A thread that cancels the connection's statements until it is stopped. One request could arrive too early."""
-
-    def __init__(self, raw: object) -> None:
-        self._raw, self._stopping = raw, threading.Event()
-        self._thread = threading.Thread(target=self._run, name="statement canceller", daemon=True)
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Return once no request is in progress, since it could cancel a later statement."""
-        self._stopping.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        while not self._stopping.is_set():
-            timeouts.cancel_statement(self._raw)
-            self._stopping.wait(timeouts.TICK_SECONDS)

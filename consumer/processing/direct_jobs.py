@@ -15,6 +15,7 @@ import psycopg
 from consumer.handlers import Consumer
 from consumer.processing import errors
 from consumer.processing.event_loop import process_loop
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import DUPLICATE, Cause, Failure, Item
 from consumer.processing.transactions import Transactions
 from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
@@ -24,7 +25,7 @@ from outbox.telemetry.tracing import HandlerSpan, is_traced
 CallListener = Callable[[Sequence[Item]], None]
 
 
-def skip_duplicates(items: Sequence[Item], transactions: Transactions) -> None:
+def skip_duplicates(items: Sequence[Item], transactions: Transactions | JoinedTransactions) -> None:
     """Give the outcome DUPLICATE to each job that the ledger shows as finished, cancelled or scheduled elsewhere.
 
     Raises:
@@ -49,10 +50,16 @@ class DirectCaller:
 
     Args:
         overdue: Called from another thread with the item of a handler that cannot be interrupted.
+        request: Returns the application's context for a call.
     """
 
-    def __init__(self, consumer: Consumer, overdue: Callable[[Sequence[Item]], None]) -> None:
-        self._consumer, self._overdue = consumer, overdue
+    def __init__(
+        self,
+        consumer: Consumer,
+        overdue: Callable[[Sequence[Item]], None],
+        request: Callable[[], AbstractContextManager[object]],
+    ) -> None:
+        self._consumer, self._overdue, self._request = consumer, overdue, request
 
     def call(self, item: Item, listener: CallListener) -> None:
         """Call the handler and wait for it."""
@@ -63,7 +70,7 @@ class DirectCaller:
             return
         listener([item])
         try:
-            with self._span(item):
+            with self._span(item), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
         except Exception as error:
             item.failure = _failure(item, error)
@@ -77,7 +84,7 @@ class DirectCaller:
         assert item.event is not None
         listener([item])
         try:
-            with self._span(item):
+            with self._span(item), self._request():
                 overdue = partial(self._overdue, [item])
                 item.result = await call_without_transaction_async(item.handler, item.event, overdue)
         except Exception as error:

@@ -190,15 +190,7 @@ class DjangoScope:
                 own.close()
 
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
-        """Await a handler. Django's async ORM runs in another thread, which needs the wrappers too."""
-        from asgiref.sync import ThreadSensitiveContext, sync_to_async
-
-        async with ThreadSensitiveContext():
-            await sync_to_async(_install)(self._wrappers)
-            try:
-                return await call()
-            finally:  # the thread continues after a cancellation, and older asgiref blocks the loop to wait for it
-                await sync_to_async(lambda: None)()
+        return await run_with_connections(self._wrappers, call)
 
     def _wrapper(self, alias: str, config: AliasConfig | None) -> Any:
         from django.db import connections
@@ -218,6 +210,18 @@ class DjangoScope:
         wrapper.autocommit, wrapper.in_atomic_block = False, True
         wrapper.close = lambda: None  # worker code often calls close_old_connections()
         return wrapper
+
+
+async def run_with_connections(wrappers: Mapping[str, Any], call: Callable[[], Awaitable[object]]) -> object:
+    """Await a handler. Django's async ORM runs in another thread, which needs the wrappers too."""
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+
+    async with ThreadSensitiveContext():
+        await sync_to_async(_install)(wrappers)
+        try:
+            return await call()
+        finally:  # the thread continues after a cancellation, and older asgiref blocks the loop to wait for it
+            await sync_to_async(lambda: None)()
 
 
 def _install(wrappers: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import sqlalchemy
 
 from consumer.handlers.retry_later import requested_delay
 from outbox.errors import DatabaseUnavailable
-from outbox.retry import is_database_unavailable
+from outbox.retry import UNAVAILABLE_SQLSTATES
 from outbox.text.exceptions import SafeError, storable
 from outbox.text.row_values import unwrap
 
@@ -36,6 +36,14 @@ def as_sqlalchemy(error: psycopg.Error) -> Exception:
     return wrapper(None, None, error)
 
 
+def as_psycopg(error: Exception, *, is_connected: bool) -> psycopg.Error:
+    """Return psycopg's equivalent of another driver's error."""
+    kind = psycopg.ProgrammingError if is_connected else psycopg.OperationalError
+    with suppress(KeyError):
+        kind = psycopg.errors.lookup(sqlstate(error))  # type: ignore[assignment]  # another subclass
+    return kind(brief(error))
+
+
 def unavailable(error: BaseException) -> DatabaseUnavailable:
     return DatabaseUnavailable(str(error) if isinstance(error, DatabaseUnavailable) else f"PostgreSQL: {brief(error)}")
 
@@ -43,7 +51,8 @@ def unavailable(error: BaseException) -> DatabaseUnavailable:
 def sqlstate(error: BaseException) -> str:
     """Return the error's SQLSTATE, or an empty string."""
     try:
-        state = getattr(unwrap(error), "sqlstate", None)
+        original = unwrap(error)
+        state = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)  # the second is psycopg2's
     except Exception:  # a property of the handler's own class
         return ""
     return state if isinstance(state, str) else ""
@@ -77,7 +86,7 @@ def is_transient(error: BaseException) -> bool:
         # A migration changed a prepared statement's columns. The SQLSTATE is too broad, and the message is localized.
         return original.diag.source_function == "RevalidateCachedQuery"
     # Without a SQLSTATE, the handler misused the driver or failed to reach some other database.
-    return state not in ("", _QUERY_LIMIT) and is_database_unavailable(original)
+    return state != _QUERY_LIMIT and state.startswith(UNAVAILABLE_SQLSTATES)
 
 
 def may_be_caused_by_settings(error: BaseException) -> bool:

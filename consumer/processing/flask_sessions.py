@@ -49,7 +49,7 @@ class _LostWorkCheck:
         _current.reset(self._token)
         for session, engines in self._sessions.items():
             vars(session).pop("close", None)
-            if _has_unflushed_work(session) or any(each.engine in engines for each in self._uncommitted):
+            if has_unflushed_work(session) or any(each.engine in engines for each in self._uncommitted):
                 session.rollback()  # the context outlives the call, and a later handler must not commit this work
                 self._is_lost = True
         if self._is_lost and kind is None:
@@ -64,12 +64,12 @@ class _LostWorkCheck:
         if not hasattr(type(db), "engines"):  # absent, or another extension with that key
             return
         session = db.session()
-        if not (isinstance(session, HandlerSession) or session in self._sessions or _has_unflushed_work(session)):
+        if not (isinstance(session, HandlerSession) or session in self._sessions or has_unflushed_work(session)):
             self._sessions[session] = list(db.engines.values())
             session.close = partial(self._close, session)  # no event precedes close(), which forgets the changes
 
     def _close(self, session: Session) -> None:
-        unflushed, open_before = _has_unflushed_work(session), len(self._uncommitted)
+        unflushed, open_before = has_unflushed_work(session), len(self._uncommitted)
         type(session).close(session)
         is_unwinding = sys.exc_info()[0] is not None  # an exception discards the work on purpose
         if not is_unwinding and (unflushed or len(self._uncommitted) < open_before):
@@ -81,5 +81,5 @@ def _on_push(app: Any, **_: object) -> None:
         check.watch(app)
 
 
-def _has_unflushed_work(session: Session) -> bool:
+def has_unflushed_work(session: Session) -> bool:
     return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))

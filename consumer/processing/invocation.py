@@ -90,7 +90,8 @@ class Invocation:
                 return run_on_loop(call_without_transaction_async(handler, events[0], overdue))
             return call_without_transaction(handler, events[0], overdue)
         argument = list(events) if handler.batch else events[0]
-        others = OtherConnections(handler.function, events[0].type, self._connection)
+        own = self._connection
+        others = OtherConnections(handler.function, events[0].type, own.engine, lambda connection: connection is own)
         lost_work = refuse_lost_work(others.uncommitted)
         with self._guard or nullcontext(), Contained(), self._django or nullcontext(), others, lost_work:
             if scoped or handler.around or not handler.raw:
@@ -133,13 +134,13 @@ class Invocation:
     def _call(self, argument: object, is_job: bool) -> JobResult:
         handler = self._handler
         if not (handler.asynchronous and self._session):
-            return self._within_timeout(lambda: self._finish(handler.function(argument, self._target), is_job))
+            return self._within_timeout(lambda: self._finish(handler.call(argument, self._target), is_job))
         # These modules require greenlet, which is optional.
         from consumer.processing.async_session import async_session
         from consumer.processing.async_transaction import TransactionCall
 
         call = TransactionCall(handler, self._session, self._raw, self._overdue, handler.session.scoped)
-        function: Any = partial(handler.function, argument, async_session(handler.session.async_classes, self._session))
+        function: Any = partial(handler.call, argument, async_session(handler.session.async_classes, self._session))
         work = partial(call.without_leftovers, function)
         result = call.run_and_wait(partial(self._django.run_async, work) if self._django else work)
         return self._within_timeout(partial(self._finish, result, is_job), call.deadline)

@@ -47,6 +47,7 @@ def bound_callback(item: Item) -> Registered | None:
         timeout_seconds=callback.timeout_seconds,
         asynchronous=callback.asynchronous,
         session=callback.session,
+        takes_session=callback.takes_session,
         around=callback.session.wrap(callback.around),
     )
 

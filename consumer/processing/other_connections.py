@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import re
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import ContextVar
@@ -41,12 +40,26 @@ _same_database: WeakKeyDictionary[Pool, WeakKeyDictionary[Pool, bool]] = WeakKey
 class OtherConnections:
     """The context of one handler call.
 
+    Args:
+        own: The consumer's engine.
+        is_expected: Whether a connection is the event's, or was opened apart from it on purpose.
+        joined: The consumer has a ``database``.
+
     Attributes:
         uncommitted: The other connections on which the handler has written in a transaction that is still open.
     """
 
-    def __init__(self, function: Callable[..., object], event_type: str, own: Connection) -> None:
+    def __init__(
+        self,
+        function: Callable[..., object],
+        event_type: str,
+        own: Engine,
+        is_expected: Callable[[Connection], bool],
+        *,
+        joined: bool = False,
+    ) -> None:
         self._function, self._event_type, self._own = function, event_type, own
+        self._is_expected, self._joined = is_expected, joined
         self.uncommitted: set[Connection] = set()
         self._is_running = False
 
@@ -59,7 +72,7 @@ class OtherConnections:
         _current.reset(self._token)
 
     def _executing(self, connection: Connection, statement: str) -> None:
-        if connection is self._own or connection in self.uncommitted or not _WRITE.match(statement):
+        if self._is_expected(connection) or connection in self.uncommitted or not _WRITE.match(statement):
             return
         if getattr(connection.connection.dbapi_connection, "autocommit", False) is True:
             self._committing(connection)
@@ -73,17 +86,25 @@ class OtherConnections:
 
     def _committing(self, connection: Connection) -> None:
         handler = _name(self._function), self._event_type
-        if handler in _reported or not _is_same_database(connection.engine, self._own.engine):
+        if handler in _reported or not _is_same_database(connection.engine, self._own):
             return
         _reported.add(handler)
-        fix = "Use the session that the handler receives, and pass it to service functions"
-        if "flask_sqlalchemy" in sys.modules:
-            fix += "; for Flask-SQLAlchemy's db.session, call consumer.flask.init_app(consumer, app)"
+        fix = (
+            "Open the connection in the handler, from the engine behind Consumer(database=…)"
+            if self._joined
+            else "Pass the application's engine, sessionmaker or Flask-SQLAlchemy's db as Consumer(database=…)"
+        )
         _log.warning(
             "handler %s of %r committed to the consumer's database on another connection. That write is outside the "
             "event's transaction, so a retry repeats it. %s",
             *handler, fix, extra={"action": "separate_commit"},
         )  # fmt: skip
+
+
+def is_in_handler() -> bool:
+    """Return whether the calling code runs in a handler that has a transaction."""
+    call = _current.get()
+    return call is not None and call._is_running
 
 
 def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:

@@ -8,7 +8,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import sqlalchemy
@@ -21,6 +21,9 @@ from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.direct_jobs import DirectCaller, skip_duplicates
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
+from consumer.processing.joined.database import Database
+from consumer.processing.joined.startup import check_database, check_handlers, open_database
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessDied, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
@@ -74,8 +77,10 @@ class Processor:
         self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(patience_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
+        self._database: Database | None = None
+        self._is_checked = consumer.database is None
         self._transactions = self._new_transactions()
-        self.direct = DirectCaller(consumer, self._exit_overdue)
+        self.direct = DirectCaller(consumer, self._exit_overdue, self._request)
         self.reporter = Reporter(consumer, self._limits)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
@@ -158,7 +163,39 @@ class Processor:
         other._starting, other._transactions = starting, self._new_transactions()
         return other
 
-    def _new_transactions(self) -> Transactions:
+    def check_database(self) -> None:
+        """Read and check the consumer's ``database``, once. Call it after the lifespan has started.
+
+        Raises:
+            SettingsError: See `consumer.processing.joined.startup`.
+        """
+        if self._is_checked:
+            return
+        self._open_database()
+        if isinstance(transactions := self._transactions, JoinedTransactions):
+            with closing(transactions), self.autocommit() as raw:
+                transactions.connect()
+                check_database(self._consumer.name, transactions.raw, raw, self._ledger.schema)
+        self._is_checked = True
+
+    def close(self) -> None:
+        """Close the idle connections that were opened for the consumer's ``database``."""
+        if self._database:
+            self._database.close()
+
+    def _open_database(self) -> Database:
+        if self._database is None:
+            database = open_database(self._consumer.database)
+            check_handlers(self._consumer, database)
+            self._database = database
+        return self._database
+
+    def _request(self) -> AbstractContextManager[object]:
+        return nullcontext() if self._consumer.database is None else self._open_database().request()
+
+    def _new_transactions(self) -> Transactions | JoinedTransactions:
+        if self._consumer.database is not None and self._consumer.transactional_functions:
+            return JoinedTransactions(self._open_database, self._engine, self._ledger, self._lock_wait)
         return Transactions(self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine)
 
     def process(
@@ -242,7 +279,7 @@ class Processor:
         with self.autocommit() as raw:
             return work(raw, *args, **kwargs)
 
-    def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
+    def _runner(self, transactions: Transactions | JoinedTransactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
 
     @contextmanager

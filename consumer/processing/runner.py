@@ -24,6 +24,8 @@ from consumer.handlers.retry_later import requested_delay
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.invocation import Invocation
+from consumer.processing.joined.invocation import JoinedInvocation
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.key_order import StoppedKeys
 from consumer.processing.on_dead import bound_callback
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
@@ -32,6 +34,8 @@ from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
+
+_Invocation = Invocation | JoinedInvocation
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05
@@ -66,7 +70,7 @@ class Runner:
     def __init__(
         self,
         consumer: Consumer,
-        transactions: Transactions,
+        transactions: Transactions | JoinedTransactions,
         bookkeeper: Bookkeeper,
         reporter: Reporter,
         callbacks: Callbacks,
@@ -167,7 +171,7 @@ class Runner:
         finally:
             self._callbacks.starting(())
 
-    def _call(self, invocation: Invocation, items: Sequence[Item]) -> None:
+    def _call(self, invocation: _Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]
         for item in items:
             item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
@@ -175,9 +179,10 @@ class Runner:
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
-    def _commit(self, outcomes: dict[Item, Outcome], invocation: Invocation | None) -> None:
+    def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None) -> None:
         has_hooks = invocation is not None and invocation.has_after_commit_hooks
         following = self._queue[0] if self._queue else None
+        self._needs_barrier |= self._transactions.always_needs_barrier
         durable = (
             self._durable
             or has_hooks  # hooks have external effects, so the commit must not be lost
@@ -206,7 +211,7 @@ class Runner:
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
         self._reporter.committed(outcomes)
 
-    def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> None:
+    def _close(self, invocation: _Invocation, item: Item, *, committed: bool | None) -> None:
         has_hooks = invocation.has_after_commit_hooks
         if has_hooks and committed is None:
             self._reporter.hooks_skipped(item)

@@ -240,8 +240,14 @@ def has_statement_listeners(session: Session, connection: sqlalchemy.Connection)
     orm, core = session.dispatch, connection.dispatch
     return bool(
         type(session).execute is not Session.execute
-        or (orm.do_orm_execute or orm.after_begin or orm.after_transaction_create or orm.after_transaction_end)
+        or (orm.do_orm_execute or orm.after_transaction_end)
+        or any(map(_is_applications, (*orm.after_begin, *orm.after_transaction_create)))
         or (orm.after_rollback or orm.after_soft_rollback)
         or (core.before_execute or core.after_execute or core.before_cursor_execute or core.after_cursor_execute)
         or connection.engine.echo
     )
+
+
+def _is_applications(listener: object) -> bool:
+    """`consumer.processing.joined` listens to every Session."""
+    return not str(getattr(listener, "__module__", "")).startswith("consumer.processing.")

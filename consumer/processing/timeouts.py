@@ -94,7 +94,7 @@ class _TimedCall:
 
     seconds: float
     deadline: float
-    raw: psycopg.Connection[Any] | None
+    raw: object
     overdue: Callable[[], object]
     winner: dict[str, str] = field(default_factory=dict)
     ended: bool = False
@@ -116,7 +116,7 @@ class HandlerWatchdog:
         self,
         work: Callable[[], T],
         seconds: float,
-        raw: psycopg.Connection[Any] | None,
+        raw: object,
         overdue: Callable[[], object],
         deadline: float | None = None,
     ) -> T:
@@ -238,7 +238,7 @@ _thread = _PerThread()
 def within(
     seconds: float | None,
     work: Callable[[], T],
-    raw: psycopg.Connection[Any] | None,
+    raw: object,
     overdue: Callable[[], object],
     deadline: float | None = None,
 ) -> T:
@@ -305,11 +305,31 @@ def grace_seconds(timeout_seconds: float) -> float:
 def cancel_statement(raw: object) -> None:
     """Cancel the handler's statement. No ledger statement runs on the connection at this point."""
     try:
-        # A Rehearsal may use another driver.
         if isinstance(raw, psycopg.Connection) and raw.info.transaction_status == TransactionStatus.ACTIVE:
             raw.cancel_safe(timeout=_CANCEL_SECONDS)
+        elif cancel := getattr(raw, "cancel_statement", None):  # a connection of the application
+            cancel()
     except psycopg.Error:
         pass  # losing the connection also ends the statement
+
+
+class StatementCanceller:
+    """A thread that cancels the connection's statements until it is stopped. One request could arrive too early."""
+
+    def __init__(self, raw: object) -> None:
+        self._raw, self._stopping = raw, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="statement canceller", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Return once no request is in progress, since it could cancel a later statement."""
+        self._stopping.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            cancel_statement(self._raw)
+            self._stopping.wait(TICK_SECONDS)
 
 
 def _inspect_threads(inspect: Callable[[], T]) -> T:

@@ -21,6 +21,7 @@ from psycopg.pq.abc import PGcancelConn, PGresult
 
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
+from consumer.ledger.processed import Claim
 from consumer.ledger.session import is_changed, set_local
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.django_orm import Aliases, AliasFinder
@@ -45,6 +46,7 @@ class Transactions:
 
     Args:
         application: Returns the current engine of ``session_factory``, whose settings handlers get.
+        runs_handlers: If false, Django's databases are not examined.
 
     Attributes:
         raw: The psycopg connection of the latest transaction.
@@ -52,6 +54,7 @@ class Transactions:
     """
 
     raw: Connection
+    always_needs_barrier = False
 
     def __init__(
         self,
@@ -59,8 +62,10 @@ class Transactions:
         ledger: Ledger,
         lock_wait: LockWait,
         application: Callable[[], sqlalchemy.Engine | None] = lambda: None,
+        *,
+        runs_handlers: bool = True,
     ) -> None:
-        self._application = application
+        self._application, self._runs_handlers = application, runs_handlers
         self._settings = EngineSettings()
         self._engine, self._ledger, self._lock_wait = engine, ledger, lock_wait
         self._connection: sqlalchemy.Connection | None = None
@@ -235,7 +240,7 @@ class Transactions:
         connection = connect(self._engine)
         raw = self.raw = driver_connection(connection)
         try:
-            self._django = self._alias_finder.find(raw)
+            self._django = self._alias_finder.find(raw) if self._runs_handlers else None
             if application not in (self._settings.engine, self._engine):
                 self._settings = read_engine_settings(application, raw)
             self._settings.configure(raw)
@@ -254,22 +259,26 @@ class Transactions:
         return not connection.closed and connection.get_execution_options() is self._options
 
     def _opening(self, unit: Unit) -> list[Statement]:
-        item = unit[0]
-        if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
-            return []
-        processed, seconds = self._ledger.processed, self._lock_wait.seconds
-        if key := item.ordering_key:
-            claim = processed.claim_keyed(item.event.id, key, seconds)
-        else:
-            claim = processed.claim_one(item.event.id, item.entity, item.version, seconds)
+        claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
         try:
-            return [self._begin, self._encode(*claim)]
+            return [self._begin, self._encode(*claim)] if claim else []
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
 
-    def _encode(self, text: str, values: Sequence[str]) -> Statement:
+    def _encode(self, text: str, parameters: Sequence[str | int]) -> Statement:
+        values = list(map(str, parameters))
         encoding = "ascii" if text.isascii() and "".join(values).isascii() else self.raw.info.encoding  # a slow lookup
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
+
+
+def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Claim | None:
+    """Return the one statement that prepares a single new event for its handler. Other units need `Bookkeeper`."""
+    item = unit[0]
+    if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
+        return None
+    if key := item.ordering_key:
+        return ledger.processed.claim_keyed(item.event.id, key, lock_seconds)
+    return ledger.processed.claim_one(item.event.id, item.entity, item.version, lock_seconds)
 
 
 def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:

@@ -6,6 +6,7 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 * `rehearsal`: delivers events repeatedly and in random order.
 * `events`: converts events to envelopes.
 * `transactions`: runs each handler in a savepoint of the test's Session.
+* `joined`: runs it on the consumer's ``database`` instead.
 * `ledger`: the in-memory ledger.
 * `recording`: captures the events that handlers record.
 * `results`: collects and checks the results.

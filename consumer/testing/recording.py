@@ -41,15 +41,16 @@ class _Recorder:
 
     def record(self, session: object, connection: object, events: object, rows: Sequence[tuple[Any, ...]]) -> bool:
         if connection is self.target:
-            self.recorded += [_event(dict(zip(COLUMNS, row, strict=True))) for row in rows]
+            self.recorded += [event_from_row(row) for row in rows]
         return connection is self.target
 
     def claim(self, session: object, connection: object, key: object) -> None:
         return None
 
 
-def _event(row: dict[str, Any]) -> Event:
+def event_from_row(values: tuple[Any, ...]) -> Event:
     """Reconstruct an event from its outbox row."""
+    row = dict(zip(COLUMNS, values, strict=True))
     data, event_id, headers = row.pop("data"), row.pop("event_id"), dict(row.pop("headers") or {})
     payload = data if row["content_type"] else decode_json(data)
     if not is_queue(topic := row.pop("topic")):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
+from consumer.handlers.validation import is_database
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
@@ -19,6 +20,7 @@ from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions
 from consumer.testing.events import stream_fields
+from consumer.testing.joined import DatabaseTransactions
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.results import Result, ResultReporter, Unfinished, raise_failures
 from consumer.testing.transactions import SessionTransactions
@@ -37,16 +39,19 @@ class Rehearsal:
 
     Args:
         consumer: The handlers to run.
-        session: A factory called for each transaction; it may return the same object each time. If it returns a
-            SQLAlchemy Session, on any database, the handler runs on that Session's connection and is committed or
-            rolled back as in production. Any other object is passed as the handler's second argument. By default,
-            handlers receive None.
+        session: Omit it if the consumer has a ``database``, which may be PostgreSQL or SQLite; a sessionmaker replaces
+            that. Otherwise it is a factory called for each transaction, which may return the same object each time. If
+            it returns a SQLAlchemy Session, on any database, the handler runs on that Session's connection and is
+            committed or rolled back as in production. Any other object is passed as the handler's second argument. By
+            default, handlers receive None.
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
         self._consumer = consumer
         self._ledger = MemoryLedger()
         self._transactions = SessionTransactions(session or (lambda: None), self._ledger)
+        if consumer.database is not None and (session is None or is_database(session)):
+            self._transactions = DatabaseTransactions(consumer, session or consumer.database, self._ledger)
         self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._receipts = 0

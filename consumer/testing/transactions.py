@@ -20,6 +20,7 @@ from consumer.processing.django_orm import AliasFinder
 from consumer.processing.errors import brief
 from consumer.processing.guard import ENDED
 from consumer.processing.invocation import Invocation, execute
+from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.planning import Unit
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import capture_events
@@ -39,6 +40,7 @@ class SessionTransactions:
     """Replaces `Transactions`: each transaction is a savepoint in the test's Session, plus the ledger in memory."""
 
     is_connected, is_chained, is_reused = True, True, False
+    always_needs_barrier = False
 
     def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
         self._factory, self._ledger = factory, ledger
@@ -78,7 +80,7 @@ class SessionTransactions:
         # As in production, a handler's connection.commit() leaves the transaction open.
         self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
 
-    def invocation(self, handler: Registered) -> Invocation:
+    def invocation(self, handler: Registered) -> Invocation | JoinedInvocation:
         django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
         return Invocation(self._adapted(handler), self.connection, self.raw, django)
 
@@ -137,8 +139,8 @@ class SessionTransactions:
             return handler
         given = self._stand_in
 
-        def function(event: Any, _: object) -> object:
-            result = handler.function(event, given)
+        def function(event: Any, _: object = None) -> object:
+            result = handler.call(event, given)
             if not isinstance(result, Execute):
                 return result
             execute(result, given)

@@ -214,6 +214,7 @@ class Worker:
         with self._closing:  # wait for a concurrent hand_back_unstarted
             self._closed = True
         self._lifespan.release()
+        self._processor.close()
         self._transport.close()
         close_thread()
         if self._own_engine:
@@ -270,6 +271,7 @@ class Worker:
         if self._stopping.is_set():
             return Counter()
         self._maintenance.run_due()
+        self._processor.check_database()
         self.started.set()
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
         self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged or self._held.running))

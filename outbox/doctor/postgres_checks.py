@@ -12,13 +12,12 @@ from outbox.errors import SchemaError, SettingsError
 from outbox.postgres import access, connections, poolers, publications
 from outbox.postgres import schema as schemas
 from outbox.postgres.partitioned_table import Partition
-from outbox.postgres.roles import Role, table_names
+from outbox.postgres.roles import Role, missing_privileges, table_names
 from outbox.store import (
     Connection,
     DatabaseFacts,
     OpenTransaction,
     may_partition,
-    missing_privileges,
     open_transactions,
     prepared_transactions,
     read_only_transaction,

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
+import psycopg
 from psycopg import sql
 
 from outbox.errors import SettingsError
@@ -180,3 +181,30 @@ _GRANT_STATISTICS: Final = """
 
 def _name(*parts: str) -> str:
     return sql.Identifier(*parts).as_string(None)
+
+
+def missing_privileges(connection: psycopg.Connection[Any], schema: str, wanted: Privileges) -> list[str]:
+    """Return the privileges that the current role lacks, such as ``INSERT on outbox``.
+
+    Args:
+        wanted: Comma-separated privileges by table. Missing tables are skipped.
+    """
+    pairs = [(table, privilege) for table, privileges in wanted.items() for privilege in privileges.split(", ")]
+    rows = connection.execute(
+        """
+        SELECT 'USAGE on schema ' || nspname FROM pg_catalog.pg_namespace
+        WHERE nspname = %(schema)s AND NOT has_schema_privilege(oid, 'USAGE')
+        UNION ALL
+        SELECT wanted.privilege || ' on ' || wanted.name
+        FROM unnest(%(tables)s::text[], %(privileges)s::text[]) AS wanted (name, privilege)
+        JOIN pg_catalog.pg_class c ON c.relname = wanted.name
+        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace AND n.nspname = %(schema)s
+        WHERE NOT has_table_privilege(c.oid, wanted.privilege)
+        """,
+        {
+            "schema": schema,
+            "tables": [table for table, _ in pairs],
+            "privileges": [privilege for _, privilege in pairs],
+        },
+    )
+    return [privilege for (privilege,) in rows]

@@ -23,13 +23,13 @@ from contextlib import suppress
 
 import psycopg
 
-from outbox.postgres.roles import DELAYING
+from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
-from outbox.store import Connection, missing_privileges
+from outbox.store import Connection
 from outbox.text.formatting import one_line
 from outbox.transport import is_queue
 from outbox.transport.queue.delays import DelayScan, QueueDelays

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
@@ -166,33 +166,6 @@ def unused_slots(connection: Connection) -> list[str]:
         "ORDER BY slot_name"
     )
     return [name for (name,) in rows]
-
-
-def missing_privileges(connection: Connection, schema: str, wanted: Mapping[str, str]) -> list[str]:
-    """Return the privileges that the current role lacks, such as ``INSERT on outbox``.
-
-    Args:
-        wanted: Comma-separated privileges by table. Missing tables are skipped.
-    """
-    pairs = [(table, privilege) for table, privileges in wanted.items() for privilege in privileges.split(", ")]
-    rows = connection.execute(
-        """
-        SELECT 'USAGE on schema ' || nspname FROM pg_catalog.pg_namespace
-        WHERE nspname = %(schema)s AND NOT has_schema_privilege(oid, 'USAGE')
-        UNION ALL
-        SELECT wanted.privilege || ' on ' || wanted.name
-        FROM unnest(%(tables)s::text[], %(privileges)s::text[]) AS wanted (name, privilege)
-        JOIN pg_catalog.pg_class c ON c.relname = wanted.name
-        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace AND n.nspname = %(schema)s
-        WHERE NOT has_table_privilege(c.oid, wanted.privilege)
-        """,
-        {
-            "schema": schema,
-            "tables": [table for table, _ in pairs],
-            "privileges": [privilege for _, privilege in pairs],
-        },
-    )
-    return [privilege for (privilege,) in rows]
 
 
 def may_partition(connection: Connection, schema: str, table: str) -> bool:

@@ -266,9 +266,9 @@ def test_handler_error_takes_precedence(call: CallHandler) -> None:
 def test_uncancellable_tasks_never_reach_the_next_handler(
     call: CallHandler, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from consumer.processing import async_transaction as loops
+    from consumer.processing import async_tasks
 
-    monkeypatch.setattr(loops, "_CANCEL_SECONDS", 0.05)
+    monkeypatch.setattr(async_tasks, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []
 
     async def ignore_cancellation() -> None:

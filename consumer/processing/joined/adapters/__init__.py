@@ -1,0 +1,7 @@
+"""The libraries behind ``Consumer(database=…)``. Their undocumented attributes have contract tests.
+
+* `sqlalchemy_engine`: engines and session factories. `sqlalchemy_pool` diverts their checkouts, and
+  `sqlalchemy_sessions` follows their Sessions.
+* `flask_extension`: Flask-SQLAlchemy's ``db``.
+* `django_alias`: an entry of Django's ``DATABASES``.
+"""

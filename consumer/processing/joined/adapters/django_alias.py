@@ -1,0 +1,219 @@
+"""An entry of Django's ``DATABASES`` as the consumer's database.
+
+The event's transaction is on the connection of the worker's thread. Django gets a view of it, and believes that it is
+in autocommit mode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache, partial
+from typing import Any
+
+import psycopg
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.connection import ConnectionDoesNotExist
+from psycopg.conninfo import make_conninfo
+
+from consumer.handlers.session_config import SessionConfig
+from consumer.processing.django_orm import RequestCycle, run_with_connections
+from consumer.processing.event_loop import is_on_loop
+from consumer.processing.joined import database
+from consumer.processing.joined.connection import LentConnection, LentCursor
+from consumer.processing.joined.database import Database, Scope
+from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
+from consumer.processing.joined.hook_state import AttributeHistory
+from consumer.processing.joined.loan import Hook, Loan
+from consumer.processing.sql_text import Effect, parse
+from outbox.errors import HandlerMisuse, SettingsError
+
+_LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b""))
+
+
+class DjangoDatabase(Database):
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        try:
+            wrapper: Any = connections[alias]
+        except (ConnectionDoesNotExist, ImproperlyConfigured) as error:
+            raise SettingsError(f"database: cannot use Django's database {alias!r}: {error}") from None
+        if wrapper.vendor not in ("postgresql", "sqlite"):
+            raise SettingsError(f"database: Django's database {alias!r} is not PostgreSQL; check its ENGINE")
+        self._driver_class = Sqlite if wrapper.vendor == "sqlite" else DRIVERS[wrapper.Database.__name__, False]
+
+    def url(self) -> str:
+        if self._driver_class is Sqlite:
+            raise SettingsError("database: must be PostgreSQL; only a Rehearsal can use SQLite")
+        parameters = connections[self._alias].get_connection_params()
+        return make_conninfo(**{name: value for name, value in parameters.items() if name in _LIBPQ_OPTIONS})
+
+    def check_out(self) -> Driver:
+        wrapper: Any = connections[self._alias]
+        wrapper.close_if_health_check_failed()
+        is_reused = wrapper.connection is not None
+        wrapper.ensure_connection()
+        real, autocommit = wrapper.connection, wrapper.autocommit
+        switches_mode = autocommit and self._driver_class.is_postgresql
+
+        def release(discard: bool) -> None:
+            if switches_mode and not discard:
+                real.autocommit = True
+            elif discard and not wrapper.in_atomic_block:
+                with suppress(Error):
+                    real.close()  # so that a pool does not reuse it
+                    wrapper.close()
+
+        driver = self._driver_class(real, release)
+        driver.is_reused, driver.is_nested = is_reused, wrapper.in_atomic_block
+        if switches_mode:
+            try:
+                real.autocommit = False
+            except BaseException:
+                release(True)
+                raise
+        return driver
+
+    def lend(self, loan: Loan) -> Scope:
+        return _DjangoScope(connections[self._alias], loan)
+
+    def end_group(self) -> None:
+        with suppress(Error), RequestCycle():
+            pass
+
+    def disconnect(self) -> None:
+        wrapper: Any = connections[self._alias]
+        wrapper.close()
+        if getattr(wrapper, "pool", None):
+            wrapper.close_pool()
+
+
+class _DjangoScope(Scope):
+    def __init__(self, wrapper: Any, loan: Loan) -> None:
+        self.session, self.loan = wrapper, loan
+        self._view = LentConnection(loan, autocommit=wrapper.settings_dict["AUTOCOMMIT"])
+        self._history = AttributeHistory(wrapper, _is_extension_state)
+
+    def __enter__(self) -> None:
+        wrapper = self.session
+        replaced = {
+            "connection": self._view, "autocommit": self._view.autocommit, "in_atomic_block": False,
+            "needs_rollback": False, "savepoint_ids": [], "atomic_blocks": [], "run_on_commit": [],
+            "run_commit_hooks_on_set_autocommit_on": False, "close": self._close, "connect": self._close,
+            "create_cursor": partial(self._create_cursor, wrapper.create_cursor),
+            "on_commit": partial(self._on_commit, wrapper.on_commit),
+            "run_and_clear_commit_hooks": self._defer_commit_hooks,
+        }  # fmt: skip
+        self._replaced, self._original = (
+            replaced,
+            {name: vars(wrapper)[name] for name in replaced & vars(wrapper).keys()},
+        )
+        vars(wrapper).update(replaced)
+        wrapper.inc_thread_sharing()  # for the async ORM
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        wrapper = self.session
+        try:
+            self.loan.end()
+        finally:
+            wrapper.dec_thread_sharing()
+            self._reset_extension()
+            for name in self._replaced:
+                del vars(wrapper)[name]
+            vars(wrapper).update(self._original)
+
+    def open_session(self, config: SessionConfig) -> Any:
+        return self.session
+
+    async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
+        return await run_with_connections({self.session.alias: self.session}, call)
+
+    def separate(self) -> AbstractContextManager[object]:
+        if is_on_loop():
+            raise HandlerMisuse(
+                "Django's async ORM runs in another thread, where separate_transaction() would have no effect: use it "
+                "in a function that you call with sync_to_async"
+            )
+        return _other_connection(self.session.alias)
+
+    def close(self, *, committed: bool) -> None:
+        self._history.finish()
+        if committed and self.loan.hooks:
+            self._reset_extension()
+
+    def _close(self) -> None:
+        """Replaces ``close()``, which worker code reaches through ``close_old_connections()``."""
+        self._view.rollback()
+        self.session.run_on_commit, self.session.needs_rollback = [], self.session.in_atomic_block
+
+    def _create_cursor(self, create: Callable[..., Any], name: str | None = None) -> Any:
+        cursor = create(name)  # on psycopg 3, Django creates named cursors without the connection's method
+        return cursor if isinstance(cursor, LentCursor) else LentCursor(self._view, cursor, is_named=bool(name))
+
+    def _on_commit(self, register: Callable[..., None], func: Callable[[], object], robust: bool = False) -> None:
+        is_immediate = callable(func) and not self.session.in_atomic_block
+        register(partial(self._defer, func) if is_immediate else func, robust)
+
+    def _defer_commit_hooks(self) -> None:
+        callbacks, self.session.run_on_commit = self.session.run_on_commit, []
+        for _, callback, _ in callbacks:
+            self._defer(callback)
+
+    def _defer(self, callback: Callable[[], object]) -> None:
+        restore_state = self._history.record()
+
+        def call() -> None:
+            restore_state()
+            self._reset_extension()
+            callback()
+
+        self.loan.hooks.append(Hook(call, needs_loop=False))
+
+    def _reset_extension(self) -> None:
+        """Make a backend such as django-tenants forget which search path it has set, which it does on a rollback."""
+        wrapper = self.session
+        if not wrapper.in_atomic_block:
+            with suppress(Error):
+                wrapper.rollback()
+
+
+@contextmanager
+def _other_connection(alias: str) -> Iterator[None]:
+    """Give this thread another connection, with the state of a backend such as django-tenants."""
+    joined, other = connections[alias], connections.create_connection(alias)
+    if other.vendor == "postgresql":
+        vars(other).update({name: value for name, value in vars(joined).items() if _is_extension_state(name)})
+        other.rollback()  # see `_reset_extension`
+        other.execute_wrappers[:] = [*joined.execute_wrappers, _limit_lock_wait]
+    connections[alias] = other
+    try:
+        yield
+    finally:
+        connections[alias] = joined
+        other.close()
+
+
+def _limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    wrapper = context["connection"]
+    if not parse(str(sql)).summary.startswith(("select", "insert", "update", "delete", "merge", "with", "lock")):
+        return execute(sql, params, many, context)  # it may be unable to run in a transaction
+    with transaction.atomic(wrapper.alias, savepoint=False):
+        if parse(str(sql)).effect > Effect.NONE:
+            with wrapper.connection.cursor() as cursor:
+                cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
+        return execute(sql, params, many, context)
+
+
+def _is_extension_state(name: str) -> bool:
+    """Whether an attribute of a connection was added by the application or a third-party backend."""
+    return name not in _django_attributes()
+
+
+@cache
+def _django_attributes() -> frozenset[str]:
+    class Bare(BaseDatabaseWrapper):
+        client_class = creation_class = features_class = introspection_class = ops_class = lambda *_: None  # type: ignore[assignment]  # never used
+
+    return frozenset({*vars(Bare({})), *dir(Bare), "isolation_level", "pg_version", "_named_cursor_idx"})

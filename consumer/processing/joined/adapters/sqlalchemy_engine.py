@@ -1,0 +1,288 @@
+"""A SQLAlchemy engine, sessionmaker or scoped session, sync or async, as the consumer's database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy.event.attr import _ListenerCollection
+from sqlalchemy.orm import Session, SessionTransaction
+
+from consumer.handlers.session_config import SessionConfig
+from consumer.processing.flask_sessions import has_unflushed_work
+from consumer.processing.joined import database
+from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
+from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
+from consumer.processing.joined.database import Database, Scope, active_scope
+from consumer.processing.joined.drivers import DRIVERS, Driver, in_greenlet
+from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.sql_text import Effect, parse
+from outbox.errors import SettingsError
+
+#: A key in Connection.info, which lasts as long as the driver connection.
+_USED = "consumer.lent"
+
+
+class EngineDatabase(Database):
+    """The engine behind `target`, the application's object, or else `bind`."""
+
+    def __init__(self, target: Any, bind: Engine | None = None) -> None:
+        self.scoped = target if hasattr(target, "registry") else None
+        maker = target.session_factory if self.scoped else target
+        self.maker = maker if hasattr(maker, "kw") else None
+        self._bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
+        # A test may bind its sessions to a connection, inside a transaction that it rolls back.
+        bound = getattr(self._bind, "sync_connection", self._bind)
+        self.test_connection = bound if isinstance(bound, Connection) else None
+        self.engine: Engine = getattr(self._bind, "sync_engine", None) or self._bind.engine
+        dialect = self.engine.dialect
+        self.is_async = dialect.is_async
+        if (driver := DRIVERS.get((dialect.driver, dialect.is_async))) is None:
+            raise SettingsError(f"database: needs PostgreSQL with psycopg, psycopg2 or asyncpg, not {dialect.driver}")
+        self._driver_class = driver
+        #: What `lend` needs to know about each checked-out driver.
+        self._checked_out: dict[Driver, tuple[Any, bool]] = {}
+        if DivertedPool.of(self.engine.pool) is None:
+            DivertedPool(self.engine.pool, _lend, needs_loop_pool=self.is_async and driver.is_postgresql)
+
+    def url(self) -> str:
+        url = self.engine.url
+        if not self._driver_class.is_postgresql:
+            raise SettingsError("database: must be PostgreSQL; only a Rehearsal can use SQLite")
+        address = url.set(drivername="postgresql", query={}).render_as_string(hide_password=False).replace(" ", "%20")
+        return f"{address}?{urlencode(url.normalized_query, doseq=True, quote_via=quote)}".removesuffix("?")
+
+    def check_out(self) -> Driver:
+        return in_greenlet(self._check_out) if self.is_async else self._check_out()
+
+    def _check_out(self) -> Driver:
+        connection = self.test_connection or self.engine.connect()
+        pooled = connection.connection
+
+        def release(discard: bool) -> None:
+            del self._checked_out[driver]
+            if connection is not self.test_connection:
+                if discard:
+                    connection.invalidate()
+                connection.close()
+
+        driver = self._driver_class(pooled.dbapi_connection, release)
+        driver.is_reused, driver.is_nested = _USED in pooled.info, connection is self.test_connection
+        pooled.info[_USED] = True
+        is_autocommit = getattr(pooled.dbapi_connection, "autocommit", False) is True
+        # SQLAlchemy applies an execution option to each view by itself.
+        self._checked_out[driver] = (
+            pooled,
+            is_autocommit and "isolation_level" not in connection.get_execution_options(),
+        )
+        if is_autocommit:
+            connection.execution_options(isolation_level=connection.default_isolation_level or "READ COMMITTED")
+        if driver.is_nested and not connection.in_transaction():
+            connection.begin()  # otherwise a Session would commit it
+        return driver
+
+    def lend(self, loan: Loan) -> Scope:
+        pooled, autocommit = self._checked_out[loan.driver]
+        return _EngineScope(self, loan, Checkouts(self.engine.pool, pooled, loan, autocommit=autocommit))
+
+    def request(self) -> AbstractContextManager[object]:
+        return nullcontext() if self.is_async else self.own_scoped_session(close=True)
+
+    def call_context(self) -> AbstractContextManager[object]:
+        """Return the context of a handler call."""
+        return self.own_scoped_session(close=False)
+
+    @contextmanager
+    def own_scoped_session(self, *, close: bool) -> Iterator[None]:
+        """A context in which the scoped session refers to a new Session."""
+        if self.scoped is None:
+            yield
+            return
+        registry = self.scoped.registry
+        previous = registry() if registry.has() else None
+        registry.clear()
+        try:
+            yield
+        finally:
+            if close and registry.has():
+                getattr(registry(), "sync_session", registry()).close()
+            registry.clear()
+            if previous is not None:
+                registry.set(previous)
+
+    def new_session(self, config: SessionConfig) -> Any:
+        """Create a session with the application's factory. An engine has none, so the annotation gives the class."""
+        if factory := self.scoped or self.maker:
+            return factory()
+        if not self.is_async:
+            return (Session, *config.classes)[-1](self._bind)
+        from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
+
+        return (AsyncSession, *config.async_classes)[-1](self._bind)
+
+    def disconnect(self) -> None:
+        self.engine.dispose(close=not self.is_async)
+
+    def close(self) -> None:
+        if diverted := DivertedPool.of(self.engine.pool):
+            diverted.close_loop_pool()
+
+
+def _bind_of(keywords: dict[str, Any]) -> Any:
+    binds = [keywords["bind"]] if keywords.get("bind") else list(set((keywords.get("binds") or {}).values()))
+    if keywords.get("twophase"):
+        raise SettingsError("database: the sessionmaker uses two-phase commit, but an event has one transaction")
+    if len(binds) != 1:
+        raise SettingsError(
+            f"database: the sessionmaker has {'several engines' if binds else 'no engine'} at start-up; configure its "
+            "bind when the module is imported, or pass the engine of the consumer's database instead"
+        )
+    return binds[0]
+
+
+class _EngineScope(Scope):
+    def __init__(self, owner: EngineDatabase, loan: Loan, checkouts: Checkouts) -> None:
+        self.owner, self.loan, self.checkouts, self.session = owner, loan, checkouts, None
+        self.sessions: dict[Session, TrackedSession] = {}
+        self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
+        self.separate_writes: dict[Any, str] = {}  # by transaction
+        self._context = ExitStack()
+
+    def __enter__(self) -> None:
+        self._context.enter_context(self.owner.call_context())
+
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        ours = {session: each for session, each in self.sessions.items() if each.is_lent or not each.is_foreign}
+        self.unflushed, self.loan.is_closing = set(filter(has_unflushed_work, ours)), True
+        try:
+            self._context.__exit__(kind, error, trace)
+        finally:
+            self.loan.end()
+            if self.unflushed:
+                self.loan.fail_uncommitted("objects that were added, changed or deleted")
+            for transaction, write in self.separate_writes.items():
+                if transaction.is_active:
+                    self.loan.fail_uncommitted(write)
+            for tracked in list(self.sessions.values()):
+                if tracked.is_lent or not tracked.is_foreign:
+                    tracked.release()
+
+    def open_session(self, config: SessionConfig) -> Any:
+        session = self.owner.new_session(config)
+        self.session = getattr(session, "sync_session", session)
+        self.track(self.session)
+        return session
+
+    def commit_session(self) -> None:
+        if self.session.in_transaction():
+            self.session.commit()
+
+    def separate(self) -> AbstractContextManager[object]:
+        return self.owner.own_scoped_session(close=False)
+
+    def close(self, *, committed: bool) -> None:
+        for session, tracked in self.sessions.items():
+            tracked.history.finish()
+            if session is self.session:
+                session.close()
+            elif tracked.is_joined and not committed:  # a long-lived Session must forget rows that do not exist
+                session.expunge_all()
+
+    def track(self, session: Session) -> TrackedSession:
+        if (tracked := self.sessions.get(session)) is None:
+            hook_scope = partial(self.owner.own_scoped_session, close=True)
+            tracked = self.sessions[session] = TrackedSession(session, self.loan, hook_scope, is_separate.get())
+            tracked.is_foreign = session.bind is not None and not self.uses(session.bind.engine.pool)
+        return tracked
+
+    def uses(self, pool: Pool) -> bool:
+        return pool is self.owner.engine.pool
+
+
+def _scope() -> _EngineScope | None:
+    scope = active_scope()
+    return scope if isinstance(scope, _EngineScope) else None
+
+
+def _joined(session: Session) -> TrackedSession | None:
+    tracked = scope.sessions.get(session) if (scope := _scope()) else None
+    return tracked if tracked and tracked.is_joined else None
+
+
+def _lend(pool: Pool) -> PooledView | None:
+    scope = _scope()
+    return scope.checkouts.check_out() if scope and scope.uses(pool) and not is_separate.get() else None
+
+
+class _AfterCommit(_ListenerCollection[Session]):
+    __slots__ = ()
+
+    def __call__(self, session: Session) -> None:
+        if self and (tracked := _joined(session)):
+            tracked.defer_after_commit(list(self))
+        else:
+            super().__call__(session)
+
+
+class _AfterTransactionEnd(_ListenerCollection[Session]):
+    __slots__ = ()
+
+    def __call__(self, session: Session, transaction: SessionTransaction) -> None:
+        if not (self and (tracked := _joined(session)) and tracked.defer_transaction_end(list(self), transaction)):
+            super().__call__(session, transaction)
+
+
+def _on_transaction_create(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (scope := _scope()):
+        scope.track(session)
+
+
+def _on_begin(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
+    if (scope := _scope()) is None:
+        return
+    tracked = scope.track(session)
+    pooled: Any = connection.connection
+    if not scope.uses(connection.engine.pool):
+        tracked.is_foreign = True
+    elif isinstance(pooled, PooledView) or connection is scope.owner.test_connection:
+        tracked.is_lent = True
+    elif is_separate.get() and not tracked.is_separate and session.bind is not connection:
+        # A Session from outside the block, often loading an expired attribute, must stay in the event's transaction.
+        pooled.close()
+        connection._dbapi_connection, tracked.is_lent = scope.checkouts.check_out(), True  # type: ignore[assignment]  # a view
+
+
+def _on_before_commit(session: Session) -> None:
+    if (scope := _scope()) and (tracked := scope.sessions.get(session)):
+        scope.unflushed.discard(session)
+        tracked.before_commit()
+        dispatch = session.dispatch
+        dispatch.after_commit.for_modify(dispatch).__class__ = _AfterCommit
+        if dispatch.after_transaction_end:
+            dispatch.after_transaction_end.for_modify(dispatch).__class__ = _AfterTransactionEnd
+
+
+def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
+    """Limit the lock waits of `separate_transaction`, and note its writes."""
+    if not is_separate.get() or (scope := _scope()) is None or (context := arguments[-1]) is None:
+        return
+    connection, parsed = context.root_connection, parse(statement)
+    is_separate_connection = scope.uses(connection.engine.pool) and not isinstance(connection.connection, PooledView)
+    if is_separate_connection and parsed.effect > Effect.NONE and scope.loan.driver.is_postgresql:
+        cursor = connection.connection.cursor()
+        cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
+        cursor.close()
+        if parsed.effect is Effect.WRITE and connection.in_transaction():
+            scope.separate_writes.setdefault(connection.get_transaction(), parsed.summary)
+
+
+# At import, because SQLAlchemy's listener lists must not change while workers execute statements.
+event.listen(Session, "after_transaction_create", _on_transaction_create)
+event.listen(Session, "after_begin", _on_begin, insert=True)
+event.listen(Session, "before_commit", _on_before_commit, insert=True)
+for _event in ("do_execute", "do_executemany", "do_execute_no_params"):
+    event.listen(Engine, _event, _on_execute)

@@ -1,0 +1,114 @@
+"""Divert an engine's checkouts during a handler call. Other code in the process keeps using the pool."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Pool
+
+from consumer.processing.event_loop import is_on_loop
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.drivers import in_greenlet
+from consumer.processing.joined.loan import Loan
+
+
+class DivertedPool:
+    """Replaces methods of one pool, and of the pools that ``engine.dispose()`` creates from it.
+
+    Args:
+        lend: Returns a view if the calling code runs in a handler that uses the given pool.
+        needs_loop_pool: Connections belong to one event loop, so the consumer's loop gets a copy of the pool.
+    """
+
+    def __init__(self, pool: Pool, lend: Callable[[Pool], PooledView | None], *, needs_loop_pool: bool) -> None:
+        self._pool, self._lend = pool, lend
+        self._connect, self._recreate = pool.connect, pool.recreate
+        self._loop_pool = pool.recreate() if needs_loop_pool else None
+        vars(pool).update(connect=self.connect, recreate=self.recreate)
+
+    @staticmethod
+    def of(pool: Pool) -> DivertedPool | None:
+        return getattr(vars(pool).get("connect"), "__self__", None)
+
+    def connect(self) -> Any:
+        if view := self._lend(self._pool):
+            return view
+        return self._loop_pool.connect() if self._loop_pool and is_on_loop() else self._connect()
+
+    def recreate(self) -> Pool:
+        pool = self._recreate()
+        DivertedPool(pool, self._lend, needs_loop_pool=False)._loop_pool = self._loop_pool
+        return pool
+
+    def close_loop_pool(self) -> None:
+        if self._loop_pool:
+            in_greenlet(self._loop_pool.dispose)
+
+
+class Checkouts:
+    """Creates the views of one call, and runs the pool's listeners for them, which often select a tenant or role.
+
+    Args:
+        real: The pool's proxy of the event's connection.
+    """
+
+    def __init__(self, pool: Pool, real: Any, loan: Loan, *, autocommit: bool) -> None:
+        self._listeners, self.real, self._loan, self._autocommit = pool.dispatch, real, loan, autocommit
+        self._open: set[PooledView] = set()
+        self._closed: list[PooledView] = []
+
+    def check_out(self) -> PooledView:
+        loan = self._loan
+        view = PooledView(self, LentConnection(loan, autocommit=self._autocommit))
+        if loan.driver.is_async:  # `driver_connection` cannot wait for the server
+            with loan.driver.lock:
+                loan.check()
+                loan.savepoints.renew()
+        self._open.add(view)
+        self._listeners.checkout(view.dbapi_connection, self.real._connection_record, view)
+        return view
+
+    def check_in(self, view: PooledView) -> None:
+        """End a view. Its listeners wait for the other views, because they may reset the shared session."""
+        view.dbapi_connection.rollback()
+        if view in self._open:
+            self._open.remove(view)
+            self._closed.append(view)
+        while self._closed and not self._open:
+            connection = self._closed.pop().dbapi_connection
+            is_usable = not (self._loan.has_ended or self._loan.failure)  # None stands for an invalidated connection
+            self._listeners.checkin(connection if is_usable else None, self.real._connection_record)
+            connection.commit()
+
+
+class PooledView:
+    """What ``pool.connect()`` returns in a handler, in place of a `PoolProxiedConnection`."""
+
+    is_valid, is_detached = True, False
+
+    def __init__(self, checkouts: Checkouts, connection: LentConnection) -> None:
+        self._checkouts, self.dbapi_connection = checkouts, connection
+
+    def __getattr__(self, name: str) -> Any:
+        is_the_pools = name in ("info", "record_info", "_connection_record")
+        return getattr(self._checkouts.real if is_the_pools else self.dbapi_connection, name)
+
+    @property
+    def driver_connection(self) -> Any:
+        connection = self.dbapi_connection
+        return connection.expose() if connection.loan.driver.is_async else connection
+
+    def close(self) -> None:
+        self._checkouts.check_in(self)
+
+    def _close_special(self, transaction_reset: bool = False) -> None:
+        self.close()
+
+    def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
+        """Discard only this view's work. SQLAlchemy also calls this when a task is cancelled during a statement."""
+        if not soft:
+            self.close()
+
+    def detach(self) -> None:
+        """Do nothing: the view ends with the handler."""

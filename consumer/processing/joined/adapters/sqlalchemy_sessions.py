@@ -1,0 +1,103 @@
+"""Follow the Sessions of a handler call: defer their after-commit hooks, and find work that they leave behind."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+
+from consumer.processing.joined.hook_state import AttributeHistory
+from consumer.processing.joined.loan import Hook, Loan
+
+_SESSION_ATTRIBUTES = frozenset({*vars(Session()), *dir(Session)} - {"info"})
+Listeners = list[Callable[..., None]]
+
+
+class TrackedSession:
+    """A Session that has begun a transaction during the call.
+
+    Args:
+        hook_scope: Returns the context of each deferred hook.
+
+    Attributes:
+        is_separate: It was first used inside `separate_transaction`.
+        is_foreign: It uses only another database.
+        is_lent: It has used the event's transaction.
+    """
+
+    def __init__(
+        self, session: Session, loan: Loan, hook_scope: Callable[[], AbstractContextManager[object]], is_separate: bool
+    ) -> None:
+        self._session, self._loan, self._hook_scope, self.is_separate = session, loan, hook_scope, is_separate
+        self.is_foreign = self.is_lent = False
+        self.history = AttributeHistory(session, lambda name: name not in _SESSION_ATTRIBUTES)
+        self._keys_before_commit: set[object] = set()
+        self._values: WeakKeyDictionary[InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
+        self._committed: SessionTransaction | None = None
+
+    @property
+    def is_joined(self) -> bool:
+        return self.is_lent or not (self.is_separate or self.is_foreign)
+
+    def before_commit(self) -> None:
+        self._keys_before_commit = set(self._session.info)
+
+    def defer_after_commit(self, listeners: Listeners) -> None:
+        session = self._session
+        savepoint = session.get_nested_transaction()
+        self._committed = savepoint or session.get_transaction()
+        self._defer(listeners, (), savepoint, self._changed_values())
+        if savepoint is None and (left_by_listeners := session.info.keys() - self._keys_before_commit):
+            for key in left_by_listeners:  # otherwise the next commit could not be seen to set the same value again
+                del session.info[key]
+            self.history.skip_changes()
+
+    def defer_transaction_end(self, listeners: Listeners, transaction: SessionTransaction) -> bool:
+        """Defer the listeners if they follow deferred ones, whose results they often use. Return whether they do."""
+        if transaction is self._committed:
+            self._defer(listeners, (transaction,), self._session.get_nested_transaction(), {})
+        return transaction is self._committed
+
+    def release(self) -> None:
+        """Return the Session's connections, so that it can be used after the call. Its objects stay loaded."""
+        while transaction := self._session.get_nested_transaction() or self._session.get_transaction():
+            transaction.close()
+
+    def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
+        call = partial(self._call, listeners, arguments, savepoint, values, self.history.record())
+        self._loan.hooks.append(Hook(call))
+
+    def _call(
+        self,
+        listeners: Listeners,
+        arguments: tuple[object, ...],
+        savepoint: SessionTransaction | None,
+        values: dict[InstanceState[Any], dict[str, Any]],
+        restore_state: Callable[[], None],
+    ) -> None:
+        session = self._session
+        restore_state()
+        for state, loaded in values.items():
+            state.dict.update(loaded)
+        session._nested_transaction = savepoint  # listeners ask in_nested_transaction()
+        try:
+            with self._hook_scope():
+                for listener in listeners:
+                    listener(session, *arguments)
+        finally:
+            session._nested_transaction = None
+            self.release()
+
+    def _changed_values(self) -> dict[InstanceState[Any], dict[str, Any]]:
+        """Copy the objects' loaded attributes. Hooks read them, but run after they were expired and detached."""
+        changed = {}
+        for state in self._session.identity_map.all_states():
+            loaded, known = state.dict, self._values.get(state, {})
+            if not all(map(operator.is_, loaded.values(), map(known.get, loaded))):
+                changed[state] = self._values[state] = dict(loaded)
+        return changed

@@ -1,0 +1,329 @@
+"""A view of the event's connection that behaves like a DB-API connection of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Self
+
+import psycopg
+
+from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.joined.savepoints import Work
+from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of
+
+#: Makes the driver raise its own error for a statement in an aborted transaction.
+_RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING
+    MESSAGE = 'current transaction is aborted, commands ignored until end of transaction block'; END $$"""
+#: Driver attributes that describe the next transaction. Those of the real connection must not change.
+_CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "deferrable")
+_PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
+#: Cursor methods that execute SQL without passing it to ``execute``.
+_WRITING_METHODS = ("callproc", "copy_from")
+
+
+class _Proxy:
+    """Passes attributes to `_real`, and is an instance of its class, because libraries dispatch on that."""
+
+    _real: Any
+
+    @property  # type: ignore[misc]  # read-only
+    def __class__(self) -> Any:
+        return self._real.__class__
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in vars(self):
+            vars(self)[name] = value
+        else:
+            setattr(self._real, name, value)
+
+
+class LentConnection(_Proxy):
+    """One checkout's view, whose transactions are savepoints.
+
+    Attributes:
+        work: The open transaction, or its innermost savepoint.
+    """
+
+    loan: Loan
+    autocommit: bool
+    _is_explicit: bool  # it has sent BEGIN, which suspends autocommit
+    _is_aborted: bool
+    _lost_write: str  # a write that the aborted transaction had completed
+
+    def __init__(self, loan: Loan, *, autocommit: bool = False) -> None:
+        vars(self).update(_real=loan.driver.connection, loan=loan, autocommit=autocommit)
+        vars(self).update(_is_explicit=False, _is_aborted=False, _lost_write="")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "isolation_level":
+            self.set_isolation_level(value)
+        elif name in _CHARACTERISTICS:
+            vars(self)[name] = value
+        else:
+            super().__setattr__(name, value)
+
+    @property
+    def work(self) -> Work | None:
+        return self.loan.unfinished.get(self)
+
+    def begin_work(self) -> Work:
+        """Return the work that the next statement belongs to."""
+        work = self.work or Work()
+        if self._commits_each_statement:
+            work.is_open = False
+        else:
+            self.loan.unfinished[self] = work
+        return work
+
+    @property
+    def _commits_each_statement(self) -> bool:
+        return self.autocommit and not self._is_explicit
+
+    # --- the DB-API ---
+
+    def cursor(self, *arguments: Any, **options: Any) -> LentCursor:
+        is_named = bool(arguments or options.get("name") or options.get("server_side"))
+        return LentCursor(self, self._real.cursor(*arguments, **options), is_named=is_named)
+
+    def commit(self) -> None:
+        if self.work:
+            with self.loan.driver.lock:
+                self.loan.check()
+                self._commit()
+
+    def rollback(self) -> None:
+        if self.work and not self.loan.has_ended:
+            with self.loan.driver.lock:
+                if not self.loan.has_ended:  # it may have ended during the wait
+                    self._rollback()
+
+    close = rollback
+
+    # --- extensions of the drivers ---
+
+    @property
+    def connection(self) -> Self:
+        return self
+
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return self.cursor().execute(query, *arguments, **options)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        (self.commit if kind is None else self.rollback)()
+
+    @contextmanager
+    def transaction(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[None]:
+        """psycopg's transaction block."""
+        name = self.work and (savepoint_name or "block")
+        self.execute(f"SAVEPOINT {name}" if name else "BEGIN")
+        try:
+            yield
+        except BaseException as error:
+            force_rollback = True
+            if not isinstance(error, psycopg.Rollback):
+                raise
+        finally:
+            if not name:
+                (self.rollback if force_rollback else self.commit)()
+            elif self.loan.failure is None:
+                if force_rollback:
+                    self.execute(f"ROLLBACK TO {name}")
+                self.execute(f"RELEASE {name}")
+
+    def set_autocommit(self, value: bool) -> None:
+        self.autocommit = value
+
+    def set_isolation_level(self, level: Any) -> None:
+        name = _PSYCOPG2_LEVELS.get(level, "") if type(level) is int else str(getattr(level, "name", level))
+        if level is not None and self.loan.driver.is_postgresql:
+            self.autocommit = name == "autocommit"
+            with self.loan.driver.lock:
+                self.loan.require_isolation(name)
+
+    def set_read_only(self, value: bool) -> None:
+        """Do nothing: the event's transaction writes."""
+
+    set_deferrable = set_read_only
+
+    def expose(self) -> Any:
+        """Return an async driver's own connection. Its statements cannot be observed, so this counts as a write."""
+        self.loan.check()
+        work = self.work or Work()
+        self.loan.savepoints.record(work, Effect.WRITE, "the driver connection was used")
+        if self.work is None and isinstance(self.loan.driver.native, psycopg.AsyncConnection) and not self.autocommit:
+            self.loan.unfinished[self] = work
+        elif self.work is None:  # asyncpg commits each statement outside a transaction
+            self.loan.end_transaction(work)
+        return self.loan.driver.native
+
+    # --- statements ---
+
+    def intercept(self, statement: ParsedSql) -> bool:
+        """Perform a statement that controls the transaction, which the server must not see. Return whether it did."""
+        if statement.ends_transaction:
+            self.loan.refuse_ending(statement.ends_transaction)
+        if not statement.control or (self._is_aborted and statement.control != "rollback"):
+            return False
+        loan, name = self.loan, statement.argument
+        with loan.driver.lock:
+            if statement.control in ("rollback", "release") and (loan.failure or loan.has_ended):
+                return True  # an error would hide the one that is being handled
+            loan.check()
+            if statement.control in ("begin", "isolation"):
+                loan.require_isolation(statement.argument)
+                self._is_explicit |= statement.control == "begin"
+                loan.unfinished[self] = self.work or Work()
+            elif statement.control == "savepoint":
+                loan.unfinished[self] = Work(self.work or Work(), name)
+            else:
+                return self._leave_savepoint(name, rollback=statement.control == "rollback")
+        return True
+
+    @contextmanager
+    def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
+        """The context of a statement that has at least `effect`."""
+        loan = self.loan
+        with loan.driver.lock:
+            loan.check()
+            work = loan.unfinished[self] = self.work or Work()
+            loan.savepoints.prepare(work)
+            is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
+            effect = Effect.WRITE if is_write else max(effect, statement.effect)
+            try:
+                if self._is_aborted:
+                    loan.driver.send(_RAISE_ABORTED)
+                loan.settings.remember(work.root, statement.local_settings)
+                yield
+            except BaseException as error:
+                if loan.driver.is_aborted_by(error):
+                    self._abort(work, error)
+                else:  # executemany may have stopped halfway
+                    loan.savepoints.record(work, effect, statement.summary)
+                if self._commits_each_statement:
+                    self._rollback()
+                raise
+            loan.savepoints.record(work, effect, statement.summary)
+            if self._commits_each_statement:
+                self._commit()
+
+    def _abort(self, work: Work, error: BaseException) -> None:
+        """Undo the work at once, because other views need the connection before this one rolls back."""
+        loan = self.loan
+        if loan.driver.is_closed and isinstance(error, Exception):
+            loan.failure = loan.failure or error
+        self._is_aborted, self._lost_write = True, self._lost_write or work.first_write
+        loan.undo(work, is_aborted=True)
+        if work.parent is None:
+            loan.end_transaction(work)
+        loan.unfinished[self] = Work(work.parent, work.name)
+
+    def _leave_savepoint(self, name: str, *, rollback: bool) -> bool:
+        named = self.work
+        while named and named.name != name:
+            named = named.parent
+        if named is None:
+            return False  # the server reports the error
+        self._release_down_to(named)
+        if rollback:
+            self.loan.undo(named)
+            self._is_aborted, self._lost_write = False, ""
+        self.loan.unfinished[self] = Work(named.parent, name) if rollback else self.loan.savepoints.release(named)
+        return True
+
+    def _release_down_to(self, outer: Work) -> None:
+        while (work := self.loan.unfinished[self]) is not outer:
+            self.loan.unfinished[self] = self.loan.savepoints.release(work)
+
+    def _commit(self) -> None:
+        if self._is_aborted:  # PostgreSQL turns this commit into a rollback
+            if write := self._lost_write:
+                self.loan.fail(
+                    f"the handler caught a database error without rolling back, so its commit would discard earlier "
+                    f"writes ({write}): put the statement that may fail in a savepoint"
+                )
+            self._rollback()
+        elif self.work and self.work.first_write and is_separate.get():
+            raise self.loan.fail(
+                "a session from outside separate_transaction() was committed inside it, but belongs to the event's "
+                "transaction: open a new session in the block"
+            )
+        else:
+            self._end(self.loan.check_constraints)
+
+    def _rollback(self) -> None:
+        if self.loan.is_closing and self.work and (write := self.work.first_write):
+            self.loan.fail_uncommitted(write)
+        self._end(self.loan.undo)
+
+    def _end(self, finish: Callable[[Work], None]) -> None:
+        if (work := self.work) is None:
+            return
+        self._release_down_to(work.root)
+        try:
+            finish(work.root)
+        finally:
+            del self.loan.unfinished[self]
+            self._is_explicit, self._is_aborted, self._lost_write = False, False, ""
+            self.loan.end_transaction(work.root)
+
+
+class LentCursor(_Proxy):
+    """A cursor that reports its statements to its `LentConnection`. A rollback would close a named one."""
+
+    connection: LentConnection
+    _effect: Effect
+
+    def __init__(self, connection: LentConnection, real: Any, *, is_named: bool) -> None:
+        vars(self).update(_real=real, connection=connection, _effect=Effect.STATE if is_named else Effect.NONE)
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self._real, name)
+        return partial(self._run, ParsedSql(name), value) if name in _WRITING_METHODS else value
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._real
+
+    def __next__(self) -> Any:
+        return next(self._real)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._real.close()
+
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return self._run(self._parse(query), self._real.execute, query, *arguments, **options)
+
+    def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return self._run(self._parse(query), self._real.executemany, query, *arguments, **options)
+
+    def copy_expert(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return self._run(self._parse(query), self._real.copy_expert, query, *arguments, **options)
+
+    @contextmanager
+    def copy(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
+        with self.connection.executing(self._parse(query)), self._real.copy(query, *arguments, **options) as copy:
+            yield copy
+
+    def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
+        with self.connection.executing(self._parse(query)):
+            yield from self._real.stream(query, *arguments, **options)
+
+    def _parse(self, query: Any) -> ParsedSql:
+        return parse(text_of(query, self._real))
+
+    def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if self.connection.intercept(statement):
+            return self
+        with self.connection.executing(statement, self._effect):
+            result = method(*arguments, **options)
+        return self if result is self._real else result

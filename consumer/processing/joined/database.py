@@ -1,0 +1,95 @@
+"""The interface to the application's database, which `adapters` implements for each library."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from typing import Any
+
+from consumer.handlers.session_config import SessionConfig
+from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.loan import Loan
+
+#: The lock time-out in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
+SEPARATE_LOCK_SECONDS = 5
+
+current_scope: ContextVar[Scope | None] = ContextVar("joined_scope", default=None)
+
+
+class Database(ABC):
+    """The value of ``Consumer(database=…)``.
+
+    Attributes:
+        is_async: Its connections work only on the process's event loop.
+    """
+
+    is_async = False
+
+    @abstractmethod
+    def url(self) -> str:
+        """Return a connection string for the consumer's own connections."""
+
+    @abstractmethod
+    def check_out(self) -> Driver:
+        """Take a connection. Raises the library's error if that fails."""
+
+    @abstractmethod
+    def lend(self, loan: Loan) -> Scope:
+        """Return the context of a handler call."""
+
+    def request(self) -> AbstractContextManager[object]:
+        """Return the context of a job without a transaction."""
+        return nullcontext()
+
+    def end_group(self) -> None:  # noqa: B027 - optional
+        """Do what follows a request, after a group of deliveries."""
+
+    @abstractmethod
+    def disconnect(self) -> None:
+        """Close the idle connections that a forked child would share."""
+
+    def close(self) -> None:  # noqa: B027 - optional
+        """Close the idle connections that only workers use."""
+
+
+class Scope(AbstractContextManager[None]):
+    """A context in which the application's database is the event's transaction. Its exit ends the loan.
+
+    Attributes:
+        session: What `open_session` returned, in its synchronous form.
+    """
+
+    loan: Loan
+    session: Any
+
+    @abstractmethod
+    def open_session(self, config: SessionConfig) -> Any:
+        """Return the handler's second argument."""
+
+    def commit_session(self) -> None:
+        """Commit `session`, if it is in a transaction."""
+
+    @abstractmethod
+    def separate(self) -> AbstractContextManager[object]:
+        """Return the library's part of `separate_transaction`."""
+
+    async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
+        """Await an async handler."""
+        return await call()
+
+    @abstractmethod
+    def close(self, *, committed: bool) -> None:
+        """Clean up after the event's transaction and its hooks, without using the connection."""
+
+
+def active_scope() -> Scope | None:
+    """Return the scope of the running handler. Tasks and threads can outlive it with a copy of its context."""
+    scope = current_scope.get()
+    return None if scope is None or scope.loan.has_ended else scope
+
+
+# A child that a handler forks must not use its parent's connection.
+os.register_at_fork(after_in_child=lambda: current_scope.set(None))

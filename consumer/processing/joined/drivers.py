@@ -1,0 +1,220 @@
+"""The consumer's own statements on a connection of the application, whatever its driver."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing, suppress
+from functools import lru_cache
+from typing import Any, TypeVar
+
+import psycopg
+import sqlalchemy
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from consumer.ledger.statements import with_literals
+from consumer.processing import timeouts
+from consumer.processing.event_loop import is_on_loop, run_on_loop
+
+_T = TypeVar("_T")
+Row = tuple[Any, ...]
+
+
+class Driver:
+    """A checked-out DB-API connection that is not in autocommit mode. This class itself serves psycopg2.
+
+    Its methods raise the driver's errors.
+
+    Args:
+        release: Returns the connection to the application, or discards it if the argument is true.
+
+    Attributes:
+        is_reused: The connection was used before, so an error on it does not prove an outage.
+        is_nested: A test's transaction was already open.
+        lock: Held for each operation of the application, because its tasks and threads share the connection.
+    """
+
+    is_async = is_reused = is_nested = False
+    is_postgresql = True
+
+    def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
+        self.connection, self._release = connection, release
+        self.native: Any = getattr(connection, "driver_connection", connection)  # under SQLAlchemy's async adapter
+        self.lock: AbstractContextManager[object] = _TaskLock() if self.is_async else threading.RLock()
+
+    def call(self, work: Callable[..., _T], *arguments: Any) -> _T:
+        """Call a function that uses the connection."""
+        return in_greenlet(work, *arguments) if self.is_async else work(*arguments)
+
+    def begin(self) -> None:
+        """Begin a transaction, unless the driver does so at the first statement."""
+
+    def send(self, *statements: str) -> None:
+        """Execute statements without results, in one round trip."""
+        with closing(self.connection.cursor()) as cursor:
+            cursor.execute("; ".join(statements))
+
+    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
+        """Execute one statement, whose placeholders are ``$n``."""
+        return self._fetch(with_literals(_named(text), dict(zip(_NAMES, values, strict=False))) if values else text)
+
+    def _fetch(self, *arguments: Any) -> list[Row]:
+        with closing(self.connection.cursor()) as cursor:
+            cursor.execute(*arguments)
+            return list(map(tuple, cursor.fetchall())) if cursor.description else []
+
+    def commit(self) -> None:
+        self.connection.commit()
+
+    def rollback(self) -> None:
+        self.connection.rollback()
+
+    def release(self, discard: bool) -> None:
+        self.call(self._release, discard)
+
+    @property
+    def is_closed(self) -> bool:
+        return bool(self.native.closed)
+
+    def is_aborted_by(self, error: BaseException) -> bool:
+        """Whether the server may have aborted the transaction, as opposed to the driver refusing a statement."""
+        return bool(self.native.info.transaction_status != TransactionStatus.INTRANS)
+
+    def cancel_statement(self) -> None:
+        """From another thread: cancel the running statement. Async drivers do so when their task is cancelled."""
+        if self.is_postgresql and not self.is_async:
+            with suppress(Exception):  # losing the connection also ends the statement
+                self._cancel()
+
+    def _cancel(self) -> None:
+        if self.native.info.transaction_status == TransactionStatus.ACTIVE:
+            self.native.cancel()
+
+    def abort(self) -> None:
+        """From another thread: make PostgreSQL roll back the transaction."""
+        self.cancel_statement()
+        with suppress(Exception), socket.socket(fileno=os.dup(self._socket())) as line:  # it may be closed already
+            line.shutdown(socket.SHUT_RDWR)
+
+    def _socket(self) -> int:
+        return int(self.native.fileno())
+
+
+class Psycopg(Driver):
+    """psycopg 3. The application's cursor class and row factory are bypassed."""
+
+    def send(self, *statements: str) -> None:
+        psycopg.Cursor(self.native).execute("; ".join(statements), prepare=False)
+
+    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
+        cursor = psycopg.RawCursor(self.native, row_factory=tuple_row)
+        cursor.execute(text, list(map(str, values)) or None, prepare=None if values else False)
+        return cursor.fetchall() if cursor.rownumber is not None else []
+
+    def _cancel(self) -> None:
+        timeouts.cancel_statement(self.native)
+
+
+class AsyncPsycopg(Driver):
+    """psycopg 3 under SQLAlchemy's async adapter."""
+
+    is_async = True
+
+    def send(self, *statements: str) -> None:
+        sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False))
+
+
+class Asyncpg(Driver):
+    """asyncpg under SQLAlchemy's async adapter, which begins the transaction at the first `query`."""
+
+    is_async = True
+
+    def send(self, *statements: str) -> None:
+        try:
+            sqlalchemy.util.await_only(self.native.execute("; ".join(statements)))
+        except Exception as error:
+            self.connection._handle_exception(error)  # raises the DB-API error that SQLAlchemy expects
+
+    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
+        return self._fetch(text, values)
+
+    def begin(self) -> None:
+        self.query("SELECT")
+
+    @property
+    def is_closed(self) -> bool:
+        return bool(self.native.is_closed())
+
+    def is_aborted_by(self, error: BaseException) -> bool:
+        from_server = getattr(error.__cause__ or error, "severity", None) is not None
+        return from_server or not isinstance(error, Exception) or self.is_closed
+
+    def _socket(self) -> int:
+        return int(self.native._transport.get_extra_info("socket").fileno())
+
+
+class Sqlite(Driver):
+    """SQLite, in a `Rehearsal`."""
+
+    is_postgresql = False
+
+    def begin(self) -> None:
+        if not self.native.in_transaction:  # otherwise releasing a savepoint would commit
+            self.send("BEGIN")
+
+    def send(self, *statements: str) -> None:
+        for statement in statements:
+            super().send(statement)
+
+    @property
+    def is_closed(self) -> bool:
+        return False
+
+    def is_aborted_by(self, error: BaseException) -> bool:
+        return False
+
+
+class AsyncSqlite(Sqlite):
+    is_async = True
+
+
+#: By SQLAlchemy's name for the driver, and whether it is async.
+DRIVERS: dict[tuple[str, bool], type[Driver]] = {
+    ("psycopg2", False): Driver,
+    ("psycopg", False): Psycopg,
+    ("psycopg", True): AsyncPsycopg,
+    ("asyncpg", True): Asyncpg,
+    ("pysqlite", False): Sqlite,
+    ("aiosqlite", True): AsyncSqlite,
+}
+
+
+def in_greenlet(work: Callable[..., _T], *arguments: Any) -> _T:
+    """Call synchronous code that uses an async engine. On the event loop, the caller is already in a greenlet."""
+    return work(*arguments) if is_on_loop() else run_on_loop(sqlalchemy.util.greenlet_spawn(work, *arguments))
+
+
+class _TaskLock(AbstractContextManager[None]):
+    """An asyncio lock for code in SQLAlchemy's greenlets."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    def __enter__(self) -> None:
+        sqlalchemy.util.await_only(self._lock.acquire())
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+_NAMES = [str(number) for number in range(1, 10)]
+
+
+@lru_cache(maxsize=64)
+def _named(text: str) -> str:
+    return re.sub(r"\$(\d)", r"%(\1)s", text)

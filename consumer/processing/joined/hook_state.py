@@ -1,0 +1,97 @@
+"""Give each deferred hook the state that it would have found at the application's commit.
+
+Applications keep work for a hook in attributes of a Session or connection, and the hook usually removes what it has
+done. Deferred hooks remove nothing while the handler runs, so the work accumulates. Each hook therefore gets what the
+previous hook left, plus the changes between their two commits. Objects other than containers are not copied.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+#: Levels of nested dictionaries that are followed.
+_DEPTH = 4
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Snapshot:
+    """An object and, for a container, a copy of its content."""
+
+    value: Any
+    content: Any = None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Snapshot) and self.value is other.value and self.content == other.content
+
+
+class AttributeHistory:
+    """The states of the attributes of `target` that `is_tracked` selects by name."""
+
+    def __init__(self, target: object, is_tracked: Callable[[str], bool]) -> None:
+        self._attributes, self._is_tracked = vars(target), is_tracked
+        self._recorded: dict[str, _Snapshot] | None = None
+        self._final: dict[str, _Snapshot] | None = None
+
+    def record(self) -> Callable[[], None]:
+        """Return a function that brings back the current state. Call these functions in order."""
+        previous, self._recorded = self._recorded, self._take()
+        return partial(self._replay, previous, self._recorded)
+
+    def skip_changes(self) -> None:
+        """Leave the changes since `record` out of the replay."""
+        self._recorded = self._take()
+
+    def finish(self) -> None:
+        """Replay the changes after the last `record`."""
+        if self._final is not None:
+            self._replay(self._recorded, self._final)
+
+    def _take(self) -> dict[str, _Snapshot]:
+        return {name: _snapshot(value, _DEPTH) for name, value in self._attributes.items() if self._is_tracked(name)}
+
+    def _replay(self, previous: dict[str, _Snapshot] | None, wanted: dict[str, _Snapshot]) -> None:
+        if previous is None:
+            previous = self._final = self._take()
+        _apply_to_dict(self._attributes, previous, wanted, _DEPTH)
+
+
+def _snapshot(value: Any, depth: int) -> _Snapshot:
+    if isinstance(value, dict) and depth:
+        return _Snapshot(value, {key: _snapshot(item, depth - 1) for key, item in value.items()})
+    if isinstance(value, list | deque):
+        return _Snapshot(value, list(map(_Snapshot, value)))
+    return _Snapshot(value, set(value) if isinstance(value, set) else None)
+
+
+def _apply_to_dict(live: dict[Any, Any], old: dict[Any, _Snapshot], new: dict[Any, _Snapshot], depth: int) -> None:
+    """Make the changes between two snapshots in `live`."""
+    for key in old.keys() - new.keys():
+        live.pop(key, None)
+    for key, after in new.items():
+        before = old.get(key)
+        if before is None or before.value is not after.value:
+            live[key], before = after.value, _snapshot(after.value, depth)
+        if before == after:
+            continue
+        if not isinstance(live.get(key), type(after.value)):  # a hook has removed the container
+            live[key] = copy.copy(after.value)
+            live[key].clear()
+        _apply(live[key], before.content, after.content, depth)
+
+
+def _apply(live: Any, old: Any, new: Any, depth: int) -> None:
+    if isinstance(new, dict):
+        _apply_to_dict(live, old, new, depth - 1)
+    elif isinstance(new, set):
+        live -= old - new
+        live |= new - old
+    else:
+        is_extension = new[: len(old)] == old
+        if not is_extension:
+            live.clear()
+        live.extend(item.value for item in new[len(old) if is_extension else 0 :])

@@ -1,0 +1,172 @@
+"""One handler call on a lent connection, and the hooks that follow its transaction."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, TypeVar
+
+import psycopg
+import sqlalchemy
+
+from consumer.handlers import Execute, Registered
+from consumer.processing import timeouts
+from consumer.processing.async_tasks import OwningCall
+from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
+from consumer.processing.event_loop import run_in_this_thread, run_on_loop
+from consumer.processing.invocation import execute
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.database import Database, current_scope
+from consumer.processing.joined.loan import Hook, Loan, is_separate
+from consumer.processing.other_connections import OtherConnections
+from consumer.processing.outcomes import NO_RESULT, JobResult
+from outbox.envelope import Envelope
+from outbox.errors import HandlerMisuse
+
+_T = TypeVar("_T")
+
+
+class JoinedInvocation:
+    """The counterpart of `consumer.processing.invocation.Invocation`.
+
+    Args:
+        engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
+    """
+
+    deferred = None
+    escaped = False
+
+    def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
+        self._handler, self._engine, self.loan = handler, engine, loan
+        self._scope = database.lend(loan)
+        self._raw = LentConnection(loan) if handler.raw else None
+
+    @property
+    def has_after_commit_hooks(self) -> bool:
+        return bool(self.loan.hooks)
+
+    def run(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
+        """Call the handler and commit its session. See `Invocation.run`."""
+        self._overdue, driver = overdue, self.loan.driver
+        argument = list(events) if self._handler.batch else events[0]
+        result = in_own_context(partial(driver.call, self._in_scope, argument, events[0].type))
+        if self.loan.failure:
+            raise self.loan.failure
+        if driver.is_closed:
+            raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")
+        return encode_result(result) if is_job and result is not None else NO_RESULT
+
+    def close(self, *, committed: bool | None) -> list[Exception]:
+        """Run the deferred hooks if the event was committed, and return their errors."""
+        steps = [partial(hook.context.run, self._call_hook, hook) for hook in self.loan.hooks if committed]
+        errors = []
+        for step in (*steps, partial(self._scope.close, committed=bool(committed))):
+            try:
+                with Contained():
+                    step()
+            except Exception as error:
+                errors.append(error)
+        return errors
+
+    def _in_scope(self, argument: object, event_type: str) -> object:
+        handler, scope = self._handler, self._scope
+        current_scope.set(scope)
+        others = self._engine and OtherConnections(
+            handler.function, event_type, self._engine, _is_expected, joined=True
+        )
+        with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), scope:
+            needs_session = handler.around or (handler.takes_session and not handler.raw)
+            session = scope.open_session(handler.session) if needs_session else None
+            with Wrapped(handler.around, argument, scope.session) if handler.around else nullcontext(), Contained():
+                self.loan.keep_settings()  # the wrapper's, which are meant for the whole call
+                result = self._call(partial(handler.call, argument, self._raw or session))
+            if handler.around:
+                scope.commit_session()
+        return result
+
+    def _call(self, function: Callable[[], Any]) -> object:
+        handler, driver = self._handler, self.loan.driver
+        if not handler.asynchronous:
+            return timeouts.within(handler.timeout_seconds, lambda: self._finish(function()), driver, self._overdue)
+        call = _JoinedCall(handler, self._overdue, self.loan)
+
+        async def work() -> object:
+            result = await self._scope.run_async(partial(call.without_leftovers, function))
+            return await self._from_task(partial(self._finish, result))
+
+        try:
+            return self._wait(call, work)
+        finally:
+            call.stop_cancelling()
+
+    def _finish(self, result: object) -> object:
+        if isinstance(result, Execute):
+            target = self._raw.cursor() if self._raw else self._scope.session
+            if not hasattr(target, "execute"):
+                raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
+            execute(result, target)
+            result = None
+        elif result is not None:
+            refuse_unexecuted(result)
+        if self._raw:
+            self._raw.commit()
+        if self._scope.session is not None:
+            self._scope.commit_session()
+        return result
+
+    def _call_hook(self, hook: Hook) -> None:
+        if not hook.needs_loop:
+            timeouts.within(self._handler.timeout_seconds, hook.function, None, self._overdue)
+            return
+        call = OwningCall(self._handler, self._overdue)
+
+        async def work() -> None:
+            await self._from_task(hook.function)
+            await asyncio.gather(*call.owned_tasks())
+
+        self.loan.driver.call(self._wait, call, partial(call.without_leftovers, work))
+
+    def _wait(self, call: OwningCall, work: Callable[[], Any]) -> Any:
+        """Await `work` on the event loop, from synchronous code."""
+
+        async def contained() -> object:
+            with Contained(keyboard_interrupt=True):
+                return await call.run(work())
+
+        driver = self.loan.driver
+        if driver.is_async:
+            return sqlalchemy.util.await_only(contained())
+        return run_on_loop(contained()) if driver.is_postgresql else run_in_this_thread(contained())
+
+    async def _from_task(self, work: Callable[[], _T]) -> _T:
+        """Call synchronous code that uses the database."""
+        if not self.loan.driver.is_async:
+            return work()
+        in_greenlet: Awaitable[_T] = sqlalchemy.util.greenlet_spawn(work)
+        return await in_greenlet
+
+
+class _JoinedCall(OwningCall):
+    """An async call whose time-out also reaches statements in other threads, such as those of Django's async ORM."""
+
+    def __init__(self, handler: Registered, overdue: Callable[[], object], loan: Loan) -> None:
+        super().__init__(handler, overdue)
+        self._loan = loan
+        self._canceller: timeouts.StatementCanceller | None = None
+
+    def expire(self) -> None:
+        super().expire()
+        self._loan.failure = self._loan.failure or timeouts.timeout_error(self.timeout_seconds or 0)
+        if not self._loan.driver.is_async:
+            self._canceller = timeouts.StatementCanceller(self._loan.driver)
+
+    def stop_cancelling(self) -> None:
+        if self._canceller:
+            with self._loan.driver.lock:  # the statement has ended
+                self._canceller.stop()
+
+
+def _is_expected(connection: sqlalchemy.Connection) -> bool:
+    return is_separate.get() or isinstance(connection.connection.dbapi_connection, LentConnection)

@@ -1,0 +1,155 @@
+"""The event's transaction while it is lent to a handler."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass, field
+from typing import NoReturn
+
+from consumer.ledger.catalog import Catalog
+from consumer.processing import timeouts
+from consumer.processing.event_loop import is_on_loop
+from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.local_settings import LocalSettings
+from consumer.processing.joined.savepoints import Savepoints, Work
+from consumer.processing.sql_text import Effect
+from outbox.errors import HandlerMisuse
+
+timeouts.never_interrupt(os.path.dirname(__file__))
+
+_ISOLATION_LEVELS = ("serializable", "repeatable read")  # strictest first
+_SEPARATE = "To commit work whatever happens to the event, put it in `with separate_transaction():`"
+
+#: Whether the current code is inside `separate_transaction`.
+is_separate: ContextVar[bool] = ContextVar("is_separate", default=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Hook:
+    """A function that waits for the event's commit, and where the application's commit would have called it."""
+
+    function: Callable[[], object]
+    context: Context = field(default_factory=copy_context)
+    needs_loop: bool = field(default_factory=is_on_loop)
+
+
+class Loan:
+    """The state that the views of one handler call share. Callers hold ``driver.lock`` to change it.
+
+    Attributes:
+        unfinished: The innermost work of each view that is in a transaction.
+        failure: Why the event cannot be committed, even if the handler returns.
+        is_closing: The handler has returned, so discarding writes is no longer its decision.
+    """
+
+    def __init__(self, driver: Driver, catalog: Catalog) -> None:
+        self.driver, self.catalog = driver, catalog
+        self.savepoints = Savepoints(self._send)
+        self.settings = LocalSettings(self._setting)
+        self.unfinished: dict[object, Work] = {}
+        self.hooks: list[Hook] = []
+        self.failure: Exception | None = None
+        self.is_closing = self.has_ended = False
+        self._isolation: str | None = None
+
+    def check(self) -> None:
+        """Raise unless the application may execute a statement."""
+        if self.has_ended:
+            raise HandlerMisuse("a connection from a handler was used after that handler had ended; open a new one")
+        if self.failure:
+            raise self.failure
+        timeouts.raise_if_expired()
+
+    def fail(self, message: str) -> HandlerMisuse:
+        """Fail the event, and return an error for callers that raise it."""
+        error = HandlerMisuse(message)
+        self.failure = self.failure or error
+        return error
+
+    def fail_uncommitted(self, write: str) -> None:
+        self.fail(
+            f"the handler returned while a session had uncommitted writes ({write}), which would be lost: commit or "
+            "roll back that session"
+        )
+
+    def undo(self, work: Work, *, is_aborted: bool = False) -> None:
+        """Roll back `work`. A conflict fails the event without raising, which would hide the handler's own error."""
+        if self.failure is None and (other := self.savepoints.undo(work, is_aborted=is_aborted)):
+            self.fail(
+                f"rolling back one session's work ({work.summary or 'a failed statement'}) would also undo a later "
+                f"session's ({other.summary}), because both are in the event's transaction. Commit or roll back the "
+                f"first before using the second. {_SEPARATE}"
+            )
+
+    def check_constraints(self, transaction: Work) -> None:
+        """Raise the error of a deferred constraint, as COMMIT would, after rolling back `transaction`."""
+        if transaction.effect is not Effect.WRITE or not self.catalog.constraint_check:
+            return
+        try:
+            self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
+        except Exception as error:
+            self.failure = None  # set by `_send`; the rollback reports a broken connection again
+            others = (work.first_write for work in self.unfinished.values() if work.root is not transaction)
+            if write := next(filter(None, others), None):
+                raise self.fail(
+                    f"a deferred constraint failed when one session committed ({transaction.summary}), but the cause "
+                    f"may be another session's uncommitted writes ({write}): commit those first"
+                ) from error
+            self.undo(transaction, is_aborted=True)
+            raise
+
+    def end_transaction(self, transaction: Work) -> None:
+        transaction.is_open, transaction.savepoint = False, None
+        if (restore := self.settings.end(transaction)) and self.failure is None:
+            self._send(*restore)
+            self.savepoints.cover(transaction)
+
+    def keep_settings(self) -> None:
+        """Let the locks and settings so far outlast the commit or rollback of their transactions."""
+        self.settings.keep()
+        for work in self.unfinished.values():
+            if not work.first_write:
+                work.savepoint = None
+
+    def require_isolation(self, level: str) -> None:
+        """Fail the event if its transaction is below the isolation level that the application asks for."""
+        level = " ".join(level.lower().replace("_", " ").split())
+        if level not in _ISOLATION_LEVELS or not self.driver.is_postgresql:
+            return
+        self._isolation = self._isolation or self._setting("transaction_isolation")
+        if self._isolation not in _ISOLATION_LEVELS[: _ISOLATION_LEVELS.index(level) + 1]:
+            raise self.fail(
+                f"the handler asked for {level.upper()}, but the event's transaction had begun at a lower isolation "
+                "level: set that level on the engine or alias that is passed to Consumer(database=…)"
+            )
+
+    def refuse_ending(self, keyword: str) -> NoReturn:
+        raise self.fail(
+            f"a handler must not send {keyword} in SQL, which would end the event's transaction: call commit() or "
+            f"rollback() instead. {_SEPARATE}"
+        )
+
+    def end(self) -> None:
+        """Refuse further statements, after waiting for one that another thread or task is executing."""
+        with self.driver.lock:
+            self.has_ended = True
+        for work in self.unfinished.values():
+            if write := work.first_write:
+                self.fail_uncommitted(write)
+
+    def _setting(self, name: str) -> str | None:
+        value: str | None = self.driver.query("SELECT current_setting($1, true)", [name])[0][0]
+        return value
+
+    def _send(self, *statements: str) -> None:
+        """Execute statements on which the bookkeeping relies. After an error, it no longer matches the server."""
+        try:
+            self.driver.send(*statements)
+        except Exception as error:
+            self.failure = self.failure or error
+            raise
+        except BaseException:
+            self.fail("a task was cancelled while it was beginning or ending a transaction")
+            raise

@@ -1,0 +1,45 @@
+"""Leave the event's transaction for a block."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from consumer.processing import errors, other_connections
+from consumer.processing.joined import database
+from consumer.processing.joined.loan import is_separate
+from outbox.errors import HandlerMisuse
+
+
+@contextmanager
+def separate_transaction() -> Iterator[None]:
+    """Within the block, new sessions and connections are outside the event's transaction, and really commit.
+
+    Use it for rows that must survive a failure, such as an audit log. A retry repeats its writes, and it does not see
+    the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. Outside a handler's
+    transaction it does nothing.
+
+    Raises:
+        HandlerMisuse: The consumer has no ``database``, or the block waited for a lock for 5 seconds.
+    """
+    scope = database.active_scope()
+    if scope is None and other_connections.is_in_handler():
+        raise HandlerMisuse("separate_transaction() requires Consumer(database=…)")
+    if scope is None or is_separate.get():
+        yield
+        return
+    started, token = time.monotonic(), is_separate.set(True)
+    try:
+        with scope.separate():
+            yield
+    except Exception as error:
+        waited = time.monotonic() - started >= database.SEPARATE_LOCK_SECONDS
+        if waited and errors.sqlstate(error) == errors.LOCK_TIMEOUT:  # which would be retried indefinitely
+            raise HandlerMisuse(
+                "a statement in separate_transaction() timed out waiting for a lock. The event's transaction keeps its "
+                "locks until the handler returns, so the block cannot change rows that the handler has changed"
+            ) from error
+        raise
+    finally:
+        is_separate.reset(token)

@@ -1,0 +1,96 @@
+"""Read and check ``Consumer(database=…)`` when a worker starts."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from psycopg import sql
+
+from consumer.handlers import Consumer
+from consumer.ledger import Connection
+from consumer.ledger.roles import HANDLING
+from consumer.ledger.session import describe
+from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.joined.database import Database
+from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.postgres.drivers import is_instance
+from outbox.postgres.roles import missing_privileges
+
+
+def open_database(target: Any) -> Database:
+    """Return the adapter for a value that `Consumer` has accepted, without connecting.
+
+    Raises:
+        SettingsError: The application has not configured it, or it uses an unsupported driver.
+    """
+    if isinstance(target, str):
+        try:
+            from consumer.processing.joined.adapters.django_alias import DjangoDatabase
+        except ImportError:
+            raise SettingsError(f"database: {target!r} would be a Django alias, but Django is not installed") from None
+        return DjangoDatabase(target)
+    db = getattr(getattr(target, "session_factory", None), "kw", {}).get("db", target)  # db.session stands for db
+    if is_instance(db, "flask_sqlalchemy", "SQLAlchemy"):
+        from consumer.processing.joined.adapters.flask_extension import FlaskDatabase
+
+        return FlaskDatabase(db)
+    return EngineDatabase(target)
+
+
+def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
+    """Return the first consumer's database as the ``database_url`` setting, unless the environment has one."""
+    if any(os.environ.get(name, "").strip() for name in ("DATABASE_URL", "DATABASE_URL_FILE")):
+        return {}
+    target = next((consumer.database for consumer in consumers if consumer.database is not None), None)
+    return {} if target is None else {"database_url": open_database(target).url()}
+
+
+def disconnect_before_fork(consumers: Iterable[Consumer]) -> None:
+    """Close the connections that the application opened when it was imported."""
+    for consumer in consumers:
+        if consumer.database is not None:
+            with suppress(SettingsError):  # its lifespan may configure it
+                open_database(consumer.database).disconnect()
+
+
+def check_handlers(consumer: Consumer, database: Database) -> None:
+    """Raise SettingsError unless the handlers can use the database."""
+    functions = [each.function for each in consumer.transactional_functions if not each.asynchronous]
+    if database.is_async and functions:
+        blocking = [getattr(function, "__qualname__", repr(function)) for function in functions]
+        raise SettingsError(
+            f"consumer {consumer.name}: its database is async, so {', '.join(blocking)} must be `async def`"
+        )
+
+
+def check_database(name: str, theirs: Connection, ours: Connection, schema: str) -> None:
+    """Check that the application's connection reaches the ledger that the consumer's own connection does.
+
+    Raises:
+        SettingsError: It reaches another database, or its role lacks a privilege.
+        DatabaseUnavailable: The server restarted or failed over during the check.
+    """
+    before, application = describe(ours), describe(theirs)
+    if describe(ours).identity != before.identity:
+        raise DatabaseUnavailable("PostgreSQL changed while the application's database was being identified")
+    if application.identity != before.identity:
+        raise SettingsError(
+            f"consumer {name}: its database is {application.address}, but DATABASE_URL is {before.address}, and the "
+            "ledger must be where handlers write. Unset DATABASE_URL, or set it to the application's database and run "
+            "`consumer migrate`"
+        )
+    if missing := missing_privileges(theirs, schema, HANDLING):
+        role = sql.Identifier(application.role).as_string(None)
+        grants = [f"GRANT USAGE ON SCHEMA {sql.Identifier(schema).as_string(None)} TO {role};"]
+        grants += [
+            f"GRANT {privileges} ON {sql.Identifier(schema, table).as_string(None)} TO {role};"
+            for table, privileges in HANDLING.items()
+            if any(each.endswith(f" on {table}") for each in missing)
+        ]
+        raise SettingsError(
+            f"consumer {name}: the application's role {role} lacks privileges on the ledger, which is written in the "
+            f"handler's transaction. As the tables' owner, run: {' '.join(grants)}"
+        )

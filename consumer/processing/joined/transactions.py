@@ -1,0 +1,209 @@
+"""The transactions of one group of deliveries, on a connection of the application.
+
+The barrier runs on the consumer's own connection: one flush covers the whole server. It ends every group, because it
+also proves that both connections still reach the same server.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar, cast
+
+import psycopg
+import sqlalchemy
+
+from consumer.handlers import Registered
+from consumer.ledger import ClaimResult, Connection, Ledger
+from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.statements import ApplicationConnection
+from consumer.processing import errors
+from consumer.processing.bookkeeping import LockWait
+from consumer.processing.joined.database import Database
+from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.invocation import JoinedInvocation
+from consumer.processing.joined.loan import Loan
+from consumer.processing.planning import Unit
+from consumer.processing.transactions import Transactions, first_statement
+from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.postgres.isolation import READ_COMMITTED
+
+_T = TypeVar("_T")
+
+#: Age at which the catalogs are read again. Until then, a new deferred constraint fails the event at its real commit.
+_CATALOG_SECONDS = 10.0
+_NO_SAVEPOINT = "3B001"
+#: Ends a statement whose cancel request was lost, unless the application has a shorter limit. In seconds.
+_LIMIT_STATEMENTS = """SELECT set_config('statement_timeout', '{0}s', true)
+    WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{0}s'"""
+
+
+class JoinedTransactions:
+    """The counterpart of `Transactions`. Errors of its own statements are psycopg's, whatever the driver.
+
+    Args:
+        database: Returns the application's database, which must not be read before start-up.
+    """
+
+    always_needs_barrier = True
+
+    def __init__(
+        self, database: Callable[[], Database], engine: sqlalchemy.Engine, ledger: Ledger, lock_wait: LockWait
+    ) -> None:
+        self._database, self._engine, self._ledger, self._lock_wait = database, engine, ledger, lock_wait
+        self._own = Transactions(engine, ledger, lock_wait, runs_handlers=False)
+        self._driver: Driver | None = None
+        self._invocation: JoinedInvocation | None = None
+        self._catalog, self._catalog_read_at = Catalog(), -math.inf
+        self._is_open = self._can_chain = self._is_lost = self._aborted = False
+        self.is_reused = self.is_chained = False
+        self.raw = cast(Connection, ApplicationConnection(self._query))
+
+    @property
+    def is_connected(self) -> bool:
+        return not (self._is_lost or (self._driver and self._driver.is_closed))
+
+    def begin(self, unit: Unit) -> ClaimResult | None:
+        """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
+        self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
+        if not self._can_chain:
+            self.rollback()
+        self.connect()
+        if not self._can_chain:
+            self._query(READ_COMMITTED)
+        elif claim := first_statement(self._ledger, unit, self._lock_wait.seconds):
+            return ClaimResult(str(self._query(*claim)[0][0]).encode())
+        return None
+
+    def connect(self) -> None:
+        """Take a connection unless one is checked out, and use it for a transaction."""
+        if self._driver is None:
+            self.is_reused = False
+            database = self._database()
+            try:
+                self._driver = database.check_out()
+            except Exception as error:
+                raise DatabaseUnavailable(f"the application's database: {errors.brief(error)}") from error
+        driver = self._driver
+        if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
+            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
+        if driver.is_nested or not driver.is_postgresql:
+            raise SettingsError(
+                "database: a worker needs PostgreSQL connections of its own, outside a test's transaction; bind "
+                "sessions to the engine, and in Django use TransactionTestCase"
+            )
+        self.is_reused, self._is_open = driver.is_reused, True
+        self._is_lost = self.is_chained = False
+
+    def invocation(self, handler: Registered) -> JoinedInvocation:
+        """Prepare a handler call in the open transaction."""
+        driver = self._driver
+        assert driver is not None
+        if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
+            self._catalog, self._catalog_read_at = read_catalog(self.raw), time.monotonic()
+        if handler.timeout_seconds:
+            self._call(driver.send, _LIMIT_STATEMENTS.format(math.ceil(handler.timeout_seconds) + 1))
+        driver.is_reused = True
+        self._invocation = JoinedInvocation(handler, self._database(), Loan(driver, self._catalog), self._engine)
+        return self._invocation
+
+    def commit(self, last: object, *, durable: bool, following: Unit | None) -> None:
+        """Commit, and begin the transaction of `following` where possible.
+
+        Raises:
+            psycopg.Error: The transaction failed, or the connection was lost and it may have committed.
+        """
+        driver, invocation, self._invocation = self._driver, self._invocation, None
+        assert driver is not None
+        if self._aborted:
+            raise psycopg.OperationalError("this process is exiting and cannot commit")
+        statements = invocation.loan.savepoints.closing if invocation else []
+        statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
+        chains = self._can_chain and following is not None and _has_handler(following)
+        try:
+            if chains or statements:
+                self._call(driver.send, *statements, *(["COMMIT AND CHAIN"] if chains else []))
+            if not chains:
+                self._call(driver.commit)
+        except psycopg.Error as error:
+            if invocation and errors.sqlstate(error) == _NO_SAVEPOINT:
+                invocation.escaped = True
+            raise
+        self._is_open = self.is_chained = chains
+
+    @contextmanager
+    def after_transaction(self) -> Iterator[None]:
+        """A context for the hooks that follow a transaction. They use the application's connections as usual."""
+        self._release(discard=False)
+        yield
+
+    def rollback(self) -> None:
+        """Roll back any open transaction. If that fails, discard the connection, which has the same effect."""
+        is_open, self._is_open, self.is_chained, self._invocation = self._is_open, False, False, None
+        if is_open and self._driver:
+            try:
+                self._call(self._driver.rollback)
+            except psycopg.Error:
+                self._release(discard=True)
+
+    def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+        """See `Transactions.barrier`."""
+        self.rollback()
+        self.is_reused = False
+        return self._own.barrier(ids)
+
+    def has_session_settings(self) -> bool:
+        """Return False: settings stay on the application's connections, as between two requests."""
+        return False
+
+    def check_writable(self) -> None:
+        self._own.check_writable()
+
+    def close(self) -> None:
+        """Roll back and return both connections."""
+        self._release(discard=False)
+        self._own.close()
+        with suppress(SettingsError):  # `connect` has reported it
+            self._database().end_group()
+
+    def disconnect(self) -> None:
+        """Discard both connections."""
+        self._release(discard=True)
+        self._own.disconnect()
+
+    def abort(self) -> None:
+        """From another thread: make PostgreSQL roll back the open transaction, and refuse to begin another."""
+        self._aborted = True
+        if driver := self._driver:
+            driver.abort()
+        self._own.abort()
+
+    def _release(self, *, discard: bool) -> None:
+        if not discard:
+            self.rollback()
+        driver, self._driver = self._driver, None
+        self._is_open = self.is_chained = False
+        if driver:
+            self._is_lost = discard or driver.is_closed
+            driver.release(self._is_lost)
+
+    def _query(self, text: str, values: Sequence[str | int] = ()) -> list[tuple[Any, ...]]:
+        assert self._driver is not None
+        return self._call(self._driver.query, text, values)
+
+    def _call(self, work: Callable[..., _T], *arguments: Any) -> _T:
+        driver = self._driver
+        assert driver is not None
+        try:
+            return driver.call(work, *arguments)
+        except psycopg.Error:
+            raise
+        except Exception as error:
+            raise errors.as_psycopg(error, is_connected=not driver.is_closed) from error
+
+
+def _has_handler(unit: Unit) -> bool:
+    return any(item.is_runnable or item.on_dead for item in unit)
