@@ -1,36 +1,37 @@
-"""A producer's test on SQLite, without PostgreSQL or Redis."""
+"""Tests on SQLite, without PostgreSQL or Redis."""
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from fastapi.testclient import TestClient
+from sqlalchemy import Engine, NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlmodel import SQLModel
-from sqlmodel.ext.asyncio.session import AsyncSession
+from sqlmodel import Session, SQLModel, select
 
-from examples.fastapi.app import app, get_session
+from consumer.testing import Rehearsal
+from examples.fastapi.app import SessionLocal, app, engine, loyalty
+from examples.fastapi.models import Award
 from outbox.testing import capture
 
 
-async def sqlite_session() -> AsyncIterator[AsyncSession]:
-    engine = create_async_engine("sqlite+aiosqlite://")
-    try:
-        async with engine.begin() as connection:
-            await connection.run_sync(SQLModel.metadata.create_all)
-        async with AsyncSession(engine) as session:
-            yield session
-    finally:
-        await engine.dispose()
-
-
 @pytest.fixture
-def client() -> Iterator[TestClient]:
-    app.dependency_overrides[get_session] = sqlite_session
-    yield TestClient(app)  # outside a `with` block, it does not run the lifespan
-    app.dependency_overrides.clear()
+def database(tmp_path: Path) -> Iterator[Engine]:
+    """Bind the application's sessions to SQLite, and return a synchronous engine for assertions."""
+    path = tmp_path / "shop.db"
+    database = create_engine(f"sqlite:///{path}", poolclass=NullPool)
+    SQLModel.metadata.create_all(database)
+    SessionLocal.configure(bind=create_async_engine(f"sqlite+aiosqlite:///{path}", poolclass=NullPool))
+    yield database
+    SessionLocal.configure(bind=engine)
 
 
-def test_order_records_an_event(client: TestClient) -> None:
+def test_order_earns_points_once(database: Engine) -> None:
+    client = TestClient(app)  # outside a `with` block, it does not run the lifespan
     with capture() as events:
         client.post("/orders", json={"customer": "ali", "amount_halala": 500})
     assert [(event.type, event.key) for event in events] == [("order.placed", "ali")]
+
+    Rehearsal(loyalty).deliver(*events)  # delivers each event twice
+    with Session(database) as session:
+        assert session.exec(select(Award.points)).all() == [5]

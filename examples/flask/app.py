@@ -4,7 +4,6 @@ from flask import Blueprint, Flask, abort, request
 from sqlalchemy import URL
 
 from consumer import Consumer, Envelope
-from consumer.flask import init_app
 from examples.flask.models import db
 from examples.flask.services import award_points, place_order
 
@@ -29,11 +28,11 @@ def create_tables() -> None:
     db.create_all()
 
 
-loyalty = Consumer("loyalty", topics=["orders"])
+loyalty = Consumer("loyalty", topics=["orders"], database=db)
 
 
 @loyalty.on("order.placed")
-def reward_order(event: Envelope, _session: object) -> None:
+def reward_order(event: Envelope) -> None:
     award_points(event.payload["customer"], event.payload["amount_halala"] // 100)
 
 
@@ -41,6 +40,5 @@ def create_app(database_url: str | URL) -> Flask:
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = database_url
     db.init_app(app)
-    init_app(loyalty, app)
     app.register_blueprint(shop)
     return app

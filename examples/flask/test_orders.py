@@ -25,5 +25,5 @@ def test_order_earns_points_once(app: Flask) -> None:
         app.test_client().post("/orders", data={"customer": "ali", "amount_halala": 500})
     assert [(event.type, event.key) for event in events] == [("order.placed", "ali")]
 
-    Rehearsal(loyalty, db.session).deliver(*events)  # delivers each event twice
+    Rehearsal(loyalty).deliver(*events)  # delivers each event twice
     assert db.session.scalars(select(Award.points)).all() == [5]

@@ -51,6 +51,7 @@ def test_each_order_is_added_to_the_total_once(
         client.post("/orders", {"customer": "ali", "amount_halala": -1})
     assert Order.objects.count() == 2
     assert client.post("/store-sales", {"customer": "ali", "amount_halala": 30}).status_code == 204
+    assert totals.database == "default"
     assert outbox_run(totals) == {"applied": 2}
     assert list(Total.objects.values_list("customer", "amount_halala")) == [("ali", 1230)]
 

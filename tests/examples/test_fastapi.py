@@ -9,7 +9,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from examples.fastapi import app as example
-from examples.fastapi.test_orders import client, test_order_records_an_event  # noqa: F401  # pytest collects them here
+from examples.fastapi.test_orders import database, test_order_earns_points_once  # noqa: F401  # pytest collects them here
 from tests.support.waiting import eventually
 
 
@@ -19,6 +19,7 @@ def test_endpoint_and_handler_award_points(
     for name, value in {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}.items():
         monkeypatch.setenv(name, value)
     app = runpy.run_path(example.__file__)["app"]  # the module reads DATABASE_URL on import
+    monkeypatch.delenv("DATABASE_URL")  # the relay and the consumer take it from the engine
     with TestClient(app) as http, psycopg.connect(database_url, autocommit=True) as connection:
         assert http.post("/orders", json={"customer": "ali", "amount_halala": 500}).status_code == 204
         assert http.post("/orders", json={"customer": "ali", "amount_halala": -1}).status_code == 422

@@ -30,6 +30,7 @@ def test_view_and_handler_award_points(outbox_engine: Engine, outbox_run: Callab
     assert client.post("/orders", data={"customer": "ali", "amount_halala": 500}).status_code == 204
     assert client.post("/orders", data={"customer": "ali", "amount_halala": "many"}).status_code == 400
     assert client.post("/customers/ali/awards", data={"points": 9}).status_code == 204
+    assert loyalty.database is db
     assert outbox_run(loyalty) == {"applied": 1}
     assert awards(outbox_engine) == [5, 9]
     with flask_app.app_context():

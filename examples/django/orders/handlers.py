@@ -5,9 +5,9 @@ from django.utils import timezone
 from consumer import Consumer, Envelope
 from examples.django.orders.services import add_to_total
 
-totals = Consumer("totals", topics=["orders"])
+totals = Consumer("totals", topics=["orders"], database="default")
 
 
 @totals.on("order.placed")
-def add_order(event: Envelope, _session: object) -> None:
+def add_order(event: Envelope) -> None:
     add_to_total(event.payload["customer"], event.payload["amount_halala"], event.time or timezone.now())

@@ -2,8 +2,8 @@
 
 from django.test import TestCase
 
-from consumer.testing import envelope
-from examples.django.orders.handlers import add_order
+from consumer.testing import Rehearsal
+from examples.django.orders.handlers import totals
 from examples.django.orders.models import Total
 from outbox.testing import capture
 
@@ -14,5 +14,5 @@ class OrdersTest(TestCase):
             self.client.post("/orders", {"customer": "ali", "amount_halala": 500})
         self.assertEqual([(event.type, event.key) for event in events], [("order.placed", "ali")])
 
-        add_order(envelope(events[0]), None)
+        Rehearsal(totals).deliver(*events)  # delivers each event twice
         self.assertEqual(Total.objects.get(pk="ali").amount_halala, 500)
