@@ -110,3 +110,10 @@ def test_soak_detects_sabotage(kind: type[Sabotaged], name: str, fault: str) -> 
 def test_key_order_holds_under_faults() -> None:
     with KeyOrderSoak(concurrency=4) as soak:
         run_each_fault_once(soak)
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_every_invariant_holds_on_the_applications_connections() -> None:
+    with Soak(pooled=True, concurrency=4, joined=True) as soak:
+        run_each_fault_once(soak)

@@ -36,11 +36,13 @@ class Slice(NamedTuple):
     bouncer: bool
     key_order: bool = False
     concurrency: int = 1
+    joined: bool = False
 
     def __str__(self) -> str:
         """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
         some += " --key-order" * self.key_order + f" --concurrency {self.concurrency}" * (self.concurrency > 1)
+        some += " --database" * self.joined
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
@@ -58,6 +60,7 @@ def slices(args: argparse.Namespace, seed: int) -> Iterator[Slice]:
             args.bouncer or part // 2 % 2 == 1,
             args.key_order,
             args.concurrency,
+            args.database,
         )
 
 
@@ -74,6 +77,7 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--bouncer", action="store_true", help="connect to PostgreSQL through PgBouncer")
     parser.add_argument("--key-order", action="store_true", help="run three processes of an Order.KEY consumer")
     parser.add_argument("--concurrency", type=int, default=1, help="handlers in flight per consumer process")
+    parser.add_argument("--database", action="store_true", help="use Consumer(database=…), on each driver in turn")
     parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
@@ -100,7 +104,8 @@ def main(arguments: Sequence[str]) -> int:
             PROGRESS.write_text(json.dumps(before, indent=1))
         if stopped:
             break
-    code = summary(done, args.record, "soak ARGS=--key-order" if args.key_order else "soak")
+    variant = shlex.quote(" ".join(["--key-order"] * args.key_order + ["--database"] * args.database))
+    code = summary(done, args.record, f"soak ARGS={variant}" if args.key_order or args.database else "soak")
     if left := len(plan) - len(done):
         print(f"{left} of {len(plan)} slices remain; run the same command to resume")
         return 1
@@ -119,6 +124,7 @@ def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
         pooled=part.bouncer,
         log=log,
         concurrency=part.concurrency,
+        joined=part.joined,
     ) as running:
 
         def end_early(*_: object) -> None:

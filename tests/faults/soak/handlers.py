@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 
 from sqlalchemy import text
@@ -9,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
+from tests.support.committing_service import CommittingService
 from tests.support.relay_harness import LATEST, TOPIC
 
 #: `effects` has no unique constraint, so duplicate effects appear as rows.
@@ -21,6 +23,10 @@ TABLES = """
 
 #: Fraction of handler calls that fail after writing their effect.
 FAILURE_RATE = 0.02
+
+_service = None
+if _driver := os.environ.get("SOAK_DRIVER"):
+    _service = CommittingService(_driver, os.environ["DATABASE_URL"], pooled=bool(os.environ["SOAK_POOLED"]))
 
 
 def fail_randomly() -> None:
@@ -69,9 +75,10 @@ def limit(event: Envelope, session: Session) -> None:
 
 
 def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> Consumer:
-    made = Consumer(name, topics=[TOPIC], retry=Retry(attempts=1000, first_seconds=0.2, longest_seconds=1))
-    made.on("credited", order=order)(credit)
-    made.on(LATEST, order=Order.LATEST)(limit)
+    retry = Retry(attempts=1000, first_seconds=0.2, longest_seconds=1)
+    made = Consumer(name, topics=[TOPIC], retry=retry, database=_service and _service.database)
+    made.on("credited", order=order)(_service.handler(credit) if _service else credit)
+    made.on(LATEST, order=Order.LATEST)(_service.handler(limit) if _service else limit)
     return made
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 import sys
@@ -28,6 +29,7 @@ from tests.faults.soak.restores import REFUSAL, RecoveryError, Restores
 from tests.faults.soak.servers import Servers
 from tests.faults.soak.topologies import Clustered, Sentinels, Single
 from tests.faults.soak.writers import KEYS, Writers
+from tests.support.committing_service import DRIVERS
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
@@ -70,6 +72,7 @@ class Soak:
         pooled: Connect through PgBouncer in transaction mode.
         log: File for relay and consumer output.
         concurrency: Handlers in flight per consumer process.
+        joined: Consumers use ``database=``, and each new process takes the next of `DRIVERS`.
 
     Attributes:
         tally: Counts of faults and their consequences.
@@ -92,8 +95,10 @@ class Soak:
         pooled: bool = False,
         log: Path | None = None,
         concurrency: int = 1,
+        joined: bool = False,
     ) -> None:
-        self._concurrency = concurrency
+        self._concurrency, self._pooled = concurrency, pooled
+        self._drivers = itertools.cycle(DRIVERS if joined else [""])
         self.tally: Counter[str] = Counter()
         self.ended = threading.Event()
         self.stall_seconds = 60.0
@@ -143,6 +148,7 @@ class Soak:
 
     def start_consumer(self, name: str, database_url: str, log: Path) -> Process:
         environment = {"SOAK_CONSUMER": name, "CONSUMER_CONCURRENCY": str(self._concurrency)}
+        environment |= {"SOAK_DRIVER": next(self._drivers), "SOAK_POOLED": "1" * self._pooled}
         return self._start(self._consumer_command(name), database_url, log, **environment)
 
     def _relay_command(self) -> Sequence[str]:

@@ -9,6 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
+from tests.support.committing_service import CommittingService
 
 TOPIC, QUEUE = "accounts", "letters"
 #: Attempts before an event is dead-lettered.
@@ -56,6 +57,14 @@ def limit(event: Envelope, session: Session) -> None:
         "INSERT INTO public.limits VALUES (:key, :version) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
     )
     session.execute(text(statement), {"key": event.key, "version": event.version})
+
+
+def joined_ledger(service: CommittingService) -> Consumer:
+    """Return `ledger` with handlers that commit their own sessions."""
+    made = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS), database=service.database)
+    made.on("paid")(service.handler(credit))
+    made.on("limited", order=Order.LATEST)(service.handler(limit))
+    return made
 
 
 ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))

@@ -139,6 +139,7 @@ def second_crashes(world: World, first: Point) -> list[Point]:
 def _begin(world: World, scenario: Scenario) -> None:
     world.close_orphans()
     world.set_pooled(False)
+    world.driver = ""
     if scenario.before is None:
         world.begin(scenario.since)
         return
@@ -149,6 +150,7 @@ def _begin(world: World, scenario: Scenario) -> None:
         world.save(scenario.name)
     world.begin(scenario.name)
     world.set_pooled(scenario.pooled)
+    world.driver = scenario.driver
 
 
 def _settle(world: World, scenario: Scenario) -> tuple[list[str], str]:

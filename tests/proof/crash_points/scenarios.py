@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.proof.crash_points import steps
 from tests.proof.crash_points.world import World
+from tests.support.committing_service import DRIVERS
 
 Work = Callable[[World], object]
 
@@ -28,6 +29,7 @@ class Scenario:
         short: Also test pairs of crashes.
         kills_postgres: PostgreSQL is killed instead of the process.
         pooled: The process connects through PgBouncer.
+        driver: See `World.driver`.
     """
 
     name: str
@@ -42,6 +44,7 @@ class Scenario:
     short: bool = False
     kills_postgres: bool = False
     pooled: bool = False
+    driver: str = ""
 
 
 def _has(query: str) -> Work:
@@ -262,4 +265,11 @@ SCENARIOS = {
             manual=True,
         ),
     )
+}
+SCENARIOS |= {
+    f"{name}-{driver}": replace(
+        SCENARIOS[name], name=f"{name}-{driver}", description=f"{name}, with database= on {driver}", driver=driver
+    )
+    for driver in DRIVERS
+    for name in ("handle", "barrier", "pooled", "retry")
 }

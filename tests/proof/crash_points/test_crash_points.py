@@ -25,7 +25,15 @@ def test_relay_and_consumer_recover_from_kills() -> None:
     assert ": 0 failures" in result.stdout
 
 
-@pytest.mark.parametrize("scenario", ["barrier", pytest.param("pooled", marks=pytest.mark.extended)])
+@pytest.mark.extended
+def test_handlers_that_commit_their_own_sessions_recover_from_kills() -> None:
+    result = prove("handle-psycopg2", "retry-asyncpg")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    "scenario", ["barrier", *(pytest.param(name, marks=pytest.mark.extended) for name in ("pooled", "pooled-django"))]
+)
 def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
     result = prove(scenario)
     if "no pgbouncer" in result.stdout:

@@ -30,6 +30,7 @@ from tests.proof.crash_points.handlers import QUEUE, TABLES, TOPIC, job_consumer
 from tests.proof.crash_points.wire import ExchangeProxy, Fault, ProcessResult
 from tests.support.bouncer import Bouncer
 from tests.support.clocks import age_redis
+from tests.support.committing_service import CommittingService
 from tests.support.proxy import port_of
 from tests.support.wal import wal_writer_suspended
 
@@ -48,11 +49,13 @@ class World:
 
     Attributes:
         worker_state: Shared memory from which a replacement worker reads crash records.
+        driver: If set, `ledger` runs with ``database=`` on this driver, through the same proxy.
     """
 
     def __init__(self, server: PostgresServer, redis_url: str) -> None:
         self._postgres, self._server = server, server.url
         self._bouncer: Bouncer | None = None
+        self.driver = ""
         self._ports = {"PostgreSQL": port_of(server.url), "Redis": port_of(redis_url)}
         self.proxy, self._proxied = ExchangeProxy(self._ports, self._crash), False
         self.redis: Any = redis.Redis.from_url(redis_url)
@@ -225,6 +228,9 @@ class World:
         **options: Any,
     ) -> Worker:
         """Return a worker that stops when idle."""
+        if self.driver and consumer is ledger:
+            service = CommittingService(self.driver, self.urls["database_url"], pooled=self._bouncer is not None)
+            consumer = handlers.joined_ledger(service)
         settings = {
             "check_seconds": 1.0 if self.has_orphans else _NEVER,
             "block_seconds": 0.001,
