@@ -125,8 +125,14 @@ def execute(
 def with_literals(query: str, parameters: Any) -> str:
     """Replace ``%s`` or ``%(name)s`` with values that psycopg has quoted, independently of server settings."""
     if isinstance(parameters, Mapping):
-        return query % {name: sql.quote(value) for name, value in parameters.items()}
-    return query % tuple(map(sql.quote, parameters))
+        return query % {name: _literal(value) for name, value in parameters.items()}
+    return query % tuple(map(_literal, parameters))
+
+
+def _literal(value: object) -> str:
+    if isinstance(value, list):  # without a connection, psycopg doubles the apostrophes in an array of bytes twice
+        value = [rf"\x{item.hex()}" if isinstance(item, bytes | memoryview) else item for item in value]
+    return sql.quote(value)
 
 
 def milliseconds(seconds: float) -> str:

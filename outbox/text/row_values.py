@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any, Final
 
 from outbox.text.redaction import HIDDEN
@@ -82,10 +83,9 @@ def examine(error: BaseException) -> Sensitive | None:
         return Sensitive(
             _validation_message(inner.title, found), _texts(error), (parameters, [item["input"] for item in found])
         )
-    if any(_is_a(inner, driver, "Error") for driver in ("psycopg", "psycopg2")):
-        diag = inner.diag
+    if diag := _diagnostics(inner):
         parts = tuple(filter(None, (diag.message_detail, diag.message_hint, diag.context)))
-        message = _postgres_message(inner)
+        message = _postgres_message(inner, diag)
         primary = diag.message_primary or str(inner)
         quoting = parts if message == primary else (primary, *parts)
         values = [value for text in quoting for value in _VALUE_PART.findall(text)]
@@ -118,22 +118,35 @@ class ValueFilter:
         return _hide(text, self._words)
 
 
-def _postgres_message(error: Any) -> str:
-    state, primary = error.diag.sqlstate or getattr(error, "sqlstate", None), error.diag.message_primary
+def _diagnostics(error: Any) -> Any:
+    """Return the fields of a PostgreSQL driver's error under psycopg's names, or None for any other error."""
+    if any(_is_a(error, driver, "Error") for driver in ("psycopg", "psycopg2")):
+        return error.diag
+    native = error.__cause__ if _is_a(error, "sqlalchemy.dialects.postgresql.asyncpg", "Error") else error
+    if not (native and _is_a(native, "asyncpg", "PostgresError") and native.severity):  # otherwise not the server's
+        return None
+    return SimpleNamespace(
+        sqlstate=native.sqlstate, message_primary=native.message, message_detail=native.detail,
+        message_hint=native.hint, context=native.context, source_function=native.server_source_function,
+    )  # fmt: skip
+
+
+def _postgres_message(error: Any, diag: Any) -> str:
+    state, primary = diag.sqlstate or getattr(error, "sqlstate", None), diag.message_primary
     if not state:  # raised by the driver, which quotes the values that it cannot convert
         is_data_error = any(kind.__name__ == "DataError" for kind in type(error).__mro__)
         return re.sub(r"""(?s)['"].*""", HIDDEN, str(error)) if is_data_error else str(error)
     if not primary:
         return f"SQLSTATE {state}"
     unquoted = _QUOTED.sub(HIDDEN, primary)
-    if error.diag.source_function == "exec_stmt_raise":  # PL/pgSQL's RAISE can interpolate any value, unquoted
-        location = (error.diag.context or "PL/pgSQL").partition("\n")[0]
+    if diag.source_function == "exec_stmt_raise":  # PL/pgSQL's RAISE can interpolate any value, unquoted
+        location = (diag.context or "PL/pgSQL").partition("\n")[0]
         return f"SQLSTATE {state} in {location}"
     if state.startswith("22") and state not in _VALUE_FREE:
         known = _DATA_EXCEPTION.match(primary) or _DATA_EXCEPTION.match(unquoted)
         return f"{known.group()} (SQLSTATE {state})" if known else f"SQLSTATE {state}"
     # The context of an error in a parameter's input ends with its number, in any language.
-    if state == _SYNTAX_ERROR or re.search(r"\$\d+(?: = '.*')?$", error.diag.context or ""):
+    if state == _SYNTAX_ERROR or re.search(r"\$\d+(?: = '.*')?$", diag.context or ""):
         return unquoted
     return str(primary) if state.startswith(_NAMES_ONLY) else unquoted
 

@@ -12,7 +12,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Execute, Registered
-from consumer.processing import timeouts
+from consumer.processing import errors, timeouts
 from consumer.processing.async_tasks import OwningCall
 from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
 from consumer.processing.event_loop import run_in_this_thread, run_on_loop
@@ -26,6 +26,7 @@ from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
+_NO_SAVEPOINT = "3B001"
 
 
 class JoinedInvocation:
@@ -36,12 +37,16 @@ class JoinedInvocation:
     """
 
     deferred = None
-    escaped = False
 
     def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
         self._handler, self._engine, self.loan = handler, engine, loan
         self._scope = database.lend(loan)
         self._raw = LentConnection(loan) if handler.raw else None
+
+    @property
+    def escaped(self) -> bool:
+        """Whether the handler ended the transaction through the driver's own connection, and so may have committed."""
+        return self.loan.failure is not None and errors.sqlstate(self.loan.failure) == _NO_SAVEPOINT
 
     @property
     def has_after_commit_hooks(self) -> bool:
@@ -61,14 +66,14 @@ class JoinedInvocation:
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the deferred hooks if the event was committed, and return their errors."""
         steps = [partial(hook.context.run, self._call_hook, hook) for hook in self.loan.hooks if committed]
-        errors = []
+        failures = []
         for step in (*steps, partial(self._scope.close, committed=bool(committed))):
             try:
                 with Contained():
                     step()
             except Exception as error:
-                errors.append(error)
-        return errors
+                failures.append(error)
+        return failures
 
     def _in_scope(self, argument: object, event_type: str) -> object:
         handler, scope = self._handler, self._scope

@@ -225,7 +225,6 @@ def test_async_handlers_need_greenlet(wallet: Consumer, monkeypatch: pytest.Monk
         wallet.on("refunded")(asynchronous)
 
 
-def takes_one(event: Any) -> None: ...
 def takes_none() -> None: ...
 def takes_three(event: Any, session: Any, more: Any) -> None: ...
 def by_keyword(event: Any, *, session: Any) -> None: ...
@@ -233,11 +232,11 @@ def takes_any(*arguments: Any) -> None: ...
 def takes_more(event: Any, session: Any, more: int = 0, *, further: int = 0) -> None: ...
 
 
-@pytest.mark.parametrize("handler", [takes_one, takes_none, takes_three, by_keyword, Asynchronous.method])
-def test_handlers_take_two_positional_arguments(wallet: Consumer, handler: Any) -> None:
-    with pytest.raises(SettingsError, match=r"the handler of 'paid', .*must take two positional arguments, \(event, "):
+@pytest.mark.parametrize("handler", [takes_none, takes_three, by_keyword, Asynchronous.method])
+def test_handlers_take_one_or_two_positional_arguments(wallet: Consumer, handler: Any) -> None:
+    with pytest.raises(SettingsError, match=r"the handler of 'paid', .*positional arguments, \(event\) or "):
         wallet.on("paid")(handler)
-    with pytest.raises(SettingsError, match=r"must take two positional arguments, \(events, session\)"):
+    with pytest.raises(SettingsError, match=r"positional arguments, \(events\) or \(events, session\)"):
         wallet.on_batch("paid")(handler)
 
 

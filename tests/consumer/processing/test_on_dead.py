@@ -220,7 +220,7 @@ def test_rehearsal_runs_the_callback() -> None:
 
 def test_invalid_registrations() -> None:
     app: Any = rejecting()
-    for function in (lambda event, session: None, "pay"):
+    for function in (lambda event: None, "pay"):
         with pytest.raises(SettingsError):
             app.on_dead(function)
     with pytest.raises(SettingsError):

@@ -68,9 +68,6 @@ def test_invalid_signatures_are_rejected() -> None:
         register(lambda job: None, raw=True)
     with pytest.raises(SettingsError):
         register(lambda: None)
-    one_argument: Any = lambda event: None  # noqa: E731 - typed as Any
-    with pytest.raises(SettingsError, match="only job handlers"):
-        Consumer("events", topics=["t"]).on("e")(one_argument)
 
 
 @pytest.mark.parametrize("seconds", [None, 60])

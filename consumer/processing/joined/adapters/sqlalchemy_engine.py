@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -22,9 +23,6 @@ from consumer.processing.joined.drivers import DRIVERS, Driver, in_greenlet
 from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.sql_text import Effect, parse
 from outbox.errors import SettingsError
-
-#: A key in Connection.info, which lasts as long as the driver connection.
-_USED = "consumer.lent"
 
 
 class EngineDatabase(Database):
@@ -60,8 +58,9 @@ class EngineDatabase(Database):
         return in_greenlet(self._check_out) if self.is_async else self._check_out()
 
     def _check_out(self) -> Driver:
+        started = time.time()  # the pool's clock
         connection = self.test_connection or self.engine.connect()
-        pooled = connection.connection
+        pooled: Any = connection.connection
 
         def release(discard: bool) -> None:
             del self._checked_out[driver]
@@ -71,8 +70,8 @@ class EngineDatabase(Database):
                 connection.close()
 
         driver = self._driver_class(pooled.dbapi_connection, release)
-        driver.is_reused, driver.is_nested = _USED in pooled.info, connection is self.test_connection
-        pooled.info[_USED] = True
+        driver.is_reused = pooled._connection_record.starttime < started
+        driver.is_nested = connection is self.test_connection
         is_autocommit = getattr(pooled.dbapi_connection, "autocommit", False) is True
         # SQLAlchemy applies an execution option to each view by itself.
         self._checked_out[driver] = (
@@ -156,20 +155,22 @@ class _EngineScope(Scope):
         self._context.enter_context(self.owner.call_context())
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        ours = {session: each for session, each in self.sessions.items() if each.is_lent or not each.is_foreign}
-        self.unflushed, self.loan.is_closing = set(filter(has_unflushed_work, ours)), True
+        self.unflushed, self.loan.is_closing = set(filter(has_unflushed_work, self._own_sessions())), True
         try:
             self._context.__exit__(kind, error, trace)
-        finally:
-            self.loan.end()
             if self.unflushed:
                 self.loan.fail_uncommitted("objects that were added, changed or deleted")
             for transaction, write in self.separate_writes.items():
                 if transaction.is_active:
                     self.loan.fail_uncommitted(write)
-            for tracked in list(self.sessions.values()):
-                if tracked.is_lent or not tracked.is_foreign:
-                    tracked.release()
+        finally:
+            with ExitStack() as cleanup:
+                cleanup.callback(self.loan.end)
+                for tracked in self._own_sessions().values():
+                    cleanup.callback(tracked.release)
+
+    def _own_sessions(self) -> dict[Session, TrackedSession]:
+        return {session: each for session, each in self.sessions.items() if each.is_lent or not each.is_foreign}
 
     def open_session(self, config: SessionConfig) -> Any:
         session = self.owner.new_session(config)

@@ -77,9 +77,11 @@ class Checkouts:
             self._closed.append(view)
         while self._closed and not self._open:
             connection = self._closed.pop().dbapi_connection
-            is_usable = not (self._loan.has_ended or self._loan.failure)  # None stands for an invalidated connection
-            self._listeners.checkin(connection if is_usable else None, self.real._connection_record)
-            connection.commit()
+            if self._loan.has_ended or self._loan.failure:
+                self._listeners.checkin(None, self.real._connection_record)  # as for an invalidated connection
+            else:
+                self._listeners.checkin(connection, self.real._connection_record)
+                connection.commit()
 
 
 class PooledView:

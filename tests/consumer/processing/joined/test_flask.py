@@ -1,0 +1,121 @@
+"""Flask-SQLAlchemy's ``db`` as the consumer's database."""
+
+import flask
+import pytest
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import event, make_url
+from sqlalchemy.exc import IntegrityError
+
+from consumer import Consumer, separate_transaction
+from consumer.flask import init_app
+from outbox.errors import SettingsError
+from tests.support.application import error, run
+from tests.support.bank import ADD_NOTE, Note, Wallet
+
+
+@pytest.fixture
+def db():
+    return SQLAlchemy()
+
+
+@pytest.fixture
+def consumer(db):
+    return Consumer("bank", topics=["bank"], database=db)
+
+
+@pytest.fixture
+def web(bank, db, consumer):
+    """An app that is created after the consumer, as by an application factory."""
+    web = flask.Flask("shop")
+    web.config["SQLALCHEMY_DATABASE_URI"] = make_url(bank.url).set(drivername="postgresql+psycopg2")
+    db.init_app(web)
+    yield web
+    with web.app_context():
+        assert db.engine.pool.checkedout() == 0
+        db.engine.dispose()
+
+
+def test_views_idioms_take_effect_once(bank, db, consumer, web):
+    def work(event):
+        assert "seen" not in flask.g
+        flask.g.seen = True
+        try:
+            db.session.add(Wallet(id=1, balance=0))
+            db.session.commit()
+        except IntegrityError:
+            db.session.rollback()
+        with web.app_context():
+            db.session.add(Note(body="nested"))
+            db.session.commit()
+        with db.engine.begin() as connection:
+            connection.execute(ADD_NOTE, {"body": flask.current_app.name})
+        assert event.payload
+
+    assert run(bank, consumer, work, work) == ["retry", "applied"]
+    assert (bank.notes, bank.failures) == (["nested", "shop"], [("AssertionError", 1)])
+
+
+@pytest.mark.parametrize("flush", [False, True])
+@pytest.mark.parametrize("teardown_commits", [False, True])
+def test_uncommitted_work_is_not_discarded_by_the_teardown(bank, db, consumer, web, flush, teardown_commits):
+    if teardown_commits:
+        web.teardown_appcontext(lambda _: db.session.commit())
+
+    def work(event):
+        db.session.add(Note(body="a"))
+        if flush:
+            db.session.flush()
+
+    assert run(bank, consumer, work) == ["applied" if teardown_commits else "retry"]
+    assert bank.notes == ["a"] if teardown_commits else "uncommitted" in error(bank)
+
+
+def test_session_argument_is_db_session(bank, db, consumer, web):
+    assert run(bank, consumer, lambda event, session: db.session.add(Note(body=str(session is db.session())))) == [
+        "applied"
+    ]
+    assert bank.notes == ["True"]
+
+
+def test_hook_has_an_app_context(bank, db, consumer, web):
+    seen = []
+    event.listen(db.session, "after_commit", lambda _: seen.append((flask.g.user, db.session.query(Note).count())))
+
+    def work(event):
+        flask.g.user = "ali"
+        db.session.add(Note(body="a"))
+        db.session.commit()
+
+    assert run(bank, consumer, work) == ["applied"]
+    assert seen == [("ali", 1)]
+
+
+def test_separate_transaction(bank, db, consumer, web):
+    def audit(event):
+        db.session.execute(ADD_NOTE, {"body": "undone"})
+        with separate_transaction():
+            db.session.add(Note(body="audit"))
+            db.session.commit()
+        raise ValueError
+
+    assert run(bank, consumer, audit) == ["retry"]
+    assert (bank.notes, bank.failures) == (["audit"], [("ValueError", 1)])
+
+
+def test_job_without_a_transaction_has_an_app_context(bank, db, web):
+    def work(job):
+        db.session.add(Note(body="a"))
+        db.session.commit()
+
+    assert run(bank, Consumer("bank", queues=["bank"], database=db.session), work) == ["applied"]
+    assert bank.notes == ["a"]
+
+
+def test_db_without_an_app(bank, consumer):
+    with pytest.raises(SettingsError, match="create_app"):
+        run(bank, consumer, lambda event: None)
+
+
+def test_init_app_is_refused(consumer, web):
+    with pytest.raises(SettingsError, match="init_app"):
+        init_app(consumer, web)

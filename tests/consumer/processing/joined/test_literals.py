@@ -1,0 +1,32 @@
+"""Ledger statements carry their values as literals on the application's connection."""
+
+import psycopg
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from consumer.ledger.statements import with_literals
+
+TEXT = st.text(st.sampled_from("a'\"\\%s$1{},;- \n\té😀")) | st.just("NULL")
+VALUES = st.one_of(
+    st.tuples(st.just("text"), TEXT | st.none()),
+    st.tuples(st.just("text[]"), st.lists(TEXT)),
+    st.tuples(st.just("bytea[]"), st.lists(st.binary() | TEXT.map(str.encode))),
+    st.tuples(st.just("bigint"), st.integers(-(2**63) + 1, 2**63 - 1)),
+    st.tuples(st.just("bigint[]"), st.lists(st.integers(0, 2**63 - 1))),
+    st.tuples(st.just("float8"), st.floats(0, 1e6)),
+    st.tuples(st.just("uuid"), st.uuids()),
+)
+
+
+@pytest.mark.parametrize("standard_strings", ["on", "off"])
+def test_values_survive(postgres_url, standard_strings):
+    with psycopg.connect(postgres_url, options=f"-c standard_conforming_strings={standard_strings}") as connection:
+
+        @settings(max_examples=200, derandomize=True, deadline=None, database=None)
+        @given(VALUES)
+        def check(case):
+            kind, value = case
+            assert connection.execute(with_literals(f"SELECT %s::{kind}", [value])).fetchone() == (value,)
+
+        check()
