@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -28,12 +29,23 @@ _CONTROL = re.compile(
 )
 _ISOLATION = re.compile(r"serializable|repeatable\s+read")
 _QUERY = re.compile(r"[(\s]*(select|with|values|table|show|fetch|explain)\b")
-_WRITES = re.compile(r"\binto\b|\bdelete\s+from\b|\bupdate\s+\S+(?:\s+\S+){0,2}?\s+set\b|\bpg_notify\b")
-_LOCKS = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bset_config\b|advisory_xact_lock")
+_WRITES = re.compile(
+    r"""\binto\b | \bdelete\s+from\b | \bupdate\s+\S+(?:\s+\S+){0,3}?\s+set\b
+        | \b(?:pg_notify|lowrite|lo_(?:creat|from_bytea|import|put|truncate|unlink)\w*)\s*\(""",
+    re.VERBOSE,
+)
+_LOCKS = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|advisory_xact_lock")
 _SETS = re.compile(r"(set|reset|lock|declare|move|close|prepare|deallocate|listen|unlisten|pragma)\b")
 _CALL = re.compile(r'\b(\w+)"?\s*\(')
-_SET_LOCAL = re.compile(r"set\s+local\s+(time\s+zone|session\s+authorization|schema\b|[\w.\"]+)")
+#: Omits the transaction's characteristics, which cannot be changed back, and rare forms that name no setting.
+_SET_LOCAL = re.compile(
+    r"""set\s+local\s+ (?!transaction(?!_timeout) | names\b | xml\b | session\s+characteristics)
+        (time\s+zone | session\s+authorization | [\w."]+)""",
+    re.VERBOSE,
+)
 _SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
+_SET_CONFIG_NAME = re.compile(r"set_config\s*\(\s*'([\w.]+)'\s*[,:]")
+_SETTING_NAME = re.compile(r"[^\W\d][\w.]*")
 _SETTING_NAMES = {"time zone": "timezone", "session authorization": "session_authorization", "schema": "search_path"}
 
 
@@ -41,7 +53,7 @@ class Effect(enum.IntEnum):
     """What a rollback of a statement would undo."""
 
     NONE = 0
-    STATE = 1  # locks, settings or cursors
+    STATE = 1  # locks, cursors, or settings other than `ParsedSql.local_settings`
     WRITE = 2
 
 
@@ -56,7 +68,7 @@ class ParsedSql:
             ``isolation`` for SET TRANSACTION.
         argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
         calls: The functions that its queries call. `effect` assumes that they do not write.
-        local_settings: The settings that it changes for the rest of the transaction.
+        local_settings: The settings that it may change for the rest of the transaction.
     """
 
     summary: str
@@ -93,8 +105,21 @@ def _template_text(template: Any, cursor: Any) -> str:
     return "".join(parts)
 
 
-def parse(text: str) -> ParsedSql:
-    return _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
+def parse(text: str, parameters: Any = None) -> ParsedSql:
+    parsed = _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
+    return _with_set_config(parsed, text.lower(), parameters) if "set_config" in parsed.calls else parsed
+
+
+def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql:
+    """Add the effect of ``set_config``. Any argument may be a parameter, so each that looks like a name counts."""
+    values = list(parameters.values() if isinstance(parameters, Mapping) else parameters or ())
+    names = _SET_CONFIG_NAME.findall(text)
+    if len(names) < text.count("set_config"):
+        names += [value.lower() for value in values if isinstance(value, str) and _SETTING_NAME.fullmatch(value)]
+    flags = {word == "true" for word in re.findall(r"\b(true|false)\s*\)", text)}
+    if names and flags | {value for value in values if isinstance(value, bool)} == {True}:
+        return replace(parsed, local_settings=tuple(dict.fromkeys([*parsed.local_settings, *names])))
+    return replace(parsed, effect=max(parsed.effect, Effect.STATE))
 
 
 def _parse(text: str) -> ParsedSql:
@@ -129,6 +154,8 @@ def _blank(found: re.Match[str]) -> str:
 
 def _effect(statement: str) -> Effect:
     if not _QUERY.match(statement):
+        if _SET_LOCAL.match(statement):
+            return Effect.NONE
         return Effect.STATE if _SETS.match(statement) else Effect.WRITE
     if _WRITES.search(statement):
         return Effect.WRITE

@@ -13,9 +13,11 @@ from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.joined.savepoints import Work
 from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of
 
-#: Makes the driver raise its own error for a statement in an aborted transaction.
+#: These make the driver raise its own error for a statement that a connection of its own would refuse.
 _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING
     MESSAGE = 'current transaction is aborted, commands ignored until end of transaction block'; END $$"""
+_RAISE_NO_TRANSACTION = """DO $$ BEGIN RAISE no_active_sql_transaction USING
+    MESSAGE = 'savepoints can only be used in transaction blocks'; END $$"""
 #: Driver attributes that describe the next transaction. Those of the real connection must not change.
 _CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "deferrable")
 _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
@@ -161,7 +163,7 @@ class LentConnection(_Proxy):
         if self.work is None and isinstance(self.loan.driver.native, psycopg.AsyncConnection) and not self.autocommit:
             self.loan.unfinished[self] = work
         elif self.work is None:  # asyncpg commits each statement outside a transaction
-            self.loan.end_transaction(work)
+            work.is_open, work.savepoint = False, None
         return self.loan.driver.native
 
     # --- statements ---
@@ -170,7 +172,7 @@ class LentConnection(_Proxy):
         """Perform a statement that controls the transaction, which the server must not see. Return whether it did."""
         if statement.ends_transaction:
             self.loan.refuse_ending(statement.ends_transaction)
-        if not statement.control or (self._is_aborted and statement.control != "rollback"):
+        if not statement.control or self._refusal(statement):
             return False
         loan, name = self.loan, statement.argument
         with loan.driver.lock:
@@ -194,14 +196,17 @@ class LentConnection(_Proxy):
         with loan.driver.lock:
             loan.check()
             work = loan.unfinished[self] = self.work or Work()
+            loan.settings.switch(work.settings)
             loan.savepoints.prepare(work)
             is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
             effect = Effect.WRITE if is_write else max(effect, statement.effect)
             try:
-                if self._is_aborted:
-                    loan.driver.send(_RAISE_ABORTED)
-                loan.settings.remember(work.root, statement.local_settings)
+                if refusal := self._refusal(statement):
+                    loan.driver.send(refusal)
+                settings = loan.settings.read(statement.local_settings)
                 yield
+                if settings:
+                    work.settings = loan.settings.adopt(settings)
             except BaseException as error:
                 if loan.driver.is_aborted_by(error):
                     self._abort(work, error)
@@ -213,6 +218,13 @@ class LentConnection(_Proxy):
             loan.savepoints.record(work, effect, statement.summary)
             if self._commits_each_statement:
                 self._commit()
+
+    def _refusal(self, statement: ParsedSql) -> str:
+        """Return SQL that raises the error with which PostgreSQL would refuse the statement, if it would."""
+        if self._is_aborted and statement.control != "rollback":
+            return _RAISE_ABORTED
+        needs_block = statement.control in ("savepoint", "release", "rollback") and self.loan.driver.is_postgresql
+        return _RAISE_NO_TRANSACTION if needs_block and self._commits_each_statement else ""
 
     def _abort(self, work: Work, error: BaseException) -> None:
         """Undo the work at once, because other views need the connection before this one rolls back."""
@@ -301,7 +313,7 @@ class LentCursor(_Proxy):
         self._real.close()
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(self._parse(query), self._real.execute, query, *arguments, **options)
+        return self._run(self._parse(query, *arguments[:1]), self._real.execute, query, *arguments, **options)
 
     def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
         return self._run(self._parse(query), self._real.executemany, query, *arguments, **options)
@@ -318,8 +330,8 @@ class LentCursor(_Proxy):
         with self.connection.executing(self._parse(query)):
             yield from self._real.stream(query, *arguments, **options)
 
-    def _parse(self, query: Any) -> ParsedSql:
-        return parse(text_of(query, self._real))
+    def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
+        return parse(text_of(query, self._real), parameters)
 
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):

@@ -46,8 +46,8 @@ class Loan:
 
     def __init__(self, driver: Driver, catalog: Catalog) -> None:
         self.driver, self.catalog = driver, catalog
-        self.savepoints = Savepoints(self._send)
-        self.settings = LocalSettings(self._setting)
+        self.settings = LocalSettings(self._setting, self._send)
+        self.savepoints = Savepoints(self._send, self.settings)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
         self.failure: Exception | None = None
@@ -87,6 +87,7 @@ class Loan:
         """Raise the error of a deferred constraint, as COMMIT would, after rolling back `transaction`."""
         if transaction.effect is not Effect.WRITE or not self.catalog.constraint_check:
             return
+        self.settings.switch(transaction.settings)  # for constraint triggers
         try:
             self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
         except Exception as error:
@@ -102,14 +103,17 @@ class Loan:
 
     def end_transaction(self, transaction: Work) -> None:
         transaction.is_open, transaction.savepoint = False, None
-        if (restore := self.settings.end(transaction)) and self.failure is None:
-            self._send(*restore)
-            self.savepoints.cover(transaction)
+        if self.failure is None:
+            self.settings.switch({})
 
     def keep_settings(self) -> None:
         """Let the locks and settings so far outlast the commit or rollback of their transactions."""
-        self.settings.keep()
+        if kept := {name: value for work in self.unfinished.values() for name, value in work.settings.items()}:
+            self.settings.keep(kept)
+            self.savepoints.cover(finished := Work())  # so that later rollbacks use a later savepoint
+            finished.is_open = False
         for work in self.unfinished.values():
+            work.forget_settings()
             if not work.first_write:
                 work.savepoint = None
 

@@ -1,48 +1,48 @@
-"""End the application's ``SET LOCAL`` settings with its transaction. PostgreSQL would keep them for the whole event."""
+"""Confine each ``SET LOCAL`` to the application's transaction. PostgreSQL would apply it to the rest of the event."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
 
 from consumer.ledger.statements import with_literals
-from consumer.processing.joined.savepoints import Work
 
-
-@dataclass(slots=True)
-class _Change:
-    transaction: Work
-    previous: str | None
+#: Values by setting name. None is a setting that does not exist yet.
+Values = Mapping[str, str | None]
 
 
 class LocalSettings:
-    """The settings that open transactions have changed, each with its changes in order."""
+    """Gives the connection the local settings of one transaction at a time.
 
-    def __init__(self, read: Callable[[str], str | None]) -> None:
-        self._read = read
-        self._changes: dict[str, list[_Change]] = defaultdict(list)
+    Attributes:
+        applied: The local settings on the server, and the values that they hide. It is replaced instead of changed,
+            so that a savepoint can keep it for a rollback.
+    """
 
-    def remember(self, transaction: Work, names: Iterable[str]) -> None:
-        """Read the settings that a statement is about to change."""
-        for name in names:
-            if all(change.transaction is not transaction for change in self._changes[name]):
-                self._changes[name].append(_Change(transaction, self._read(name)))
+    def __init__(self, read: Callable[[str], str | None], send: Callable[..., None]) -> None:
+        self._read, self._send = read, send
+        self.applied: tuple[Values, Values] = ({}, {})
 
-    def end(self, transaction: Work) -> list[str]:
-        """Return the statements that restore what the transaction changed, except where a later one still applies."""
-        statements = []
-        for name, changes in self._changes.items():
-            index = next((n for n, change in enumerate(changes) if change.transaction is transaction), None)
-            if index is None:
-                continue
-            previous = changes.pop(index).previous
-            if index < len(changes):
-                changes[index].previous = previous
-            else:
-                statements.append(with_literals("SELECT set_config(%s, %s, true)", (name, previous)))
-        return statements
+    def switch(self, wanted: Values) -> None:
+        """Replace the applied settings."""
+        current, hidden = self.applied
+        if wanted != current:
+            to_hide = {name: hidden[name] if name in hidden else self._read(name) for name in wanted}
+            # In reverse, because a role that was set last may lack the privilege to restore the others.
+            changes = [*reversed(list(hidden.items())), *wanted.items()]
+            self._send(*(with_literals("SELECT set_config(%s, %s, true)", change) for change in changes))
+            self.applied = wanted, to_hide
 
-    def keep(self) -> None:
-        """Let the current values last until the event ends."""
-        self._changes.clear()
+    def read(self, names: Iterable[str]) -> Values:
+        return {name: self._read(name) for name in names}
+
+    def adopt(self, before: Values) -> Values:
+        """Note the changes of a statement since `read` returned `before`. Return its transaction's settings."""
+        current, hidden = self.applied
+        if changed := {name: value for name, value in self.read(before).items() if value != before[name]}:
+            self.applied = {**current, **changed}, {**hidden, **{n: before[n] for n in changed if n not in hidden}}
+        return self.applied[0]
+
+    def keep(self, wanted: Values) -> None:
+        """Apply settings to all transactions until the event ends."""
+        self.switch(wanted)
+        self.applied = ({}, {})

@@ -3,7 +3,7 @@
 Invariants:
 
 * A statement runs after a savepoint that can undo it without undoing anything earlier than its own `Work`.
-* A rollback never undoes another transaction's writes, or the locks and settings of one that is still open.
+* A rollback never undoes another transaction's writes, or the locks and session settings of one that is still open.
 * Savepoints that nobody can roll back to are released, because each open one holds a lock in shared memory.
 """
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from consumer.processing.joined.local_settings import LocalSettings, Values
 from consumer.processing.sql_text import Effect
 
 
@@ -23,6 +24,7 @@ class Work:
         effect: The strongest effect of its statements and of its released savepoints.
         summary: The statement that first had that effect.
         savepoint: Rolling back to it undoes this work. None if there is nothing to undo.
+        settings: The local settings that apply to its statements.
         is_open: For a transaction, whether it has yet to end.
     """
 
@@ -31,6 +33,7 @@ class Work:
         self.root: Work = parent.root if parent else self
         self.effect, self.summary = Effect.NONE, ""
         self.savepoint: _Savepoint | None = None
+        self.settings: Values = parent.settings if parent else {}
         self.is_open, self.was_rolled_back = True, False
 
     @property
@@ -42,6 +45,11 @@ class Work:
         """The first write of this work or of the work that encloses it, or an empty string."""
         return (self.parent.first_write if self.parent else "") or (self.summary if self.effect is Effect.WRITE else "")
 
+    def forget_settings(self) -> None:
+        self.settings = {}
+        if self.parent:
+            self.parent.forget_settings()
+
     def add(self, effect: Effect, summary: str) -> None:
         if effect > self.effect:
             self.effect, self.summary = effect, summary
@@ -52,6 +60,7 @@ class _Savepoint:
     """A savepoint on the server. Any work can use it as long as it `covers` nothing."""
 
     name: str
+    settings: tuple[Values, Values]  # see `LocalSettings.applied`
     owner: Work | None = None
     covers: set[Work] = field(default_factory=set)
 
@@ -67,8 +76,8 @@ class _Savepoint:
 class Savepoints:
     """The savepoints of one handler call. `send` executes statements in one round trip."""
 
-    def __init__(self, send: Callable[..., None]) -> None:
-        self._send = send
+    def __init__(self, send: Callable[..., None], settings: LocalSettings) -> None:
+        self._send, self._settings = send, settings
         self._stack: list[_Savepoint] = []
 
     @property
@@ -93,7 +102,7 @@ class Savepoints:
         while kept and ((owner := stack[kept - 1].owner) in (None, ending) or owner.savepoint is not stack[kept - 1]):
             kept -= 1
         statements += [f"RELEASE SAVEPOINT {each.name}" for each in stack[kept : kept + 1]]
-        added = _Savepoint(f"consumer_{kept}")
+        added = _Savepoint(f"consumer_{kept}", self._settings.applied)
         self._send(*statements, f"SAVEPOINT {added.name}")
         stack[kept:] = [added]
 
@@ -120,7 +129,7 @@ class Savepoints:
         if work.savepoint and not keeps_own:
             parent.savepoint, work.savepoint.owner = work.savepoint, parent
         parent.add(work.effect, work.summary)
-        work.savepoint = None
+        parent.settings, work.savepoint = work.settings, None
         return parent
 
     def undo(self, work: Work, *, is_aborted: bool = False) -> Work | None:
@@ -135,6 +144,7 @@ class Savepoints:
             return other
         if savepoint and not other:  # otherwise its locks remain until the event ends
             self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
+            self._settings.applied = savepoint.settings
             del self._stack[self._stack.index(savepoint) + 1 :]
             savepoint.owner, savepoint.covers = None, set()
         work.savepoint, work.was_rolled_back = None, True
