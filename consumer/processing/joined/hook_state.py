@@ -60,6 +60,11 @@ class AttributeHistory:
         _apply_to_dict(self._attributes, previous, wanted, _DEPTH)
 
 
+def is_container(value: object) -> bool:
+    """Whether changes inside the value are replayed."""
+    return isinstance(value, dict | list | deque | set)
+
+
 def _snapshot(value: Any, depth: int) -> _Snapshot:
     if isinstance(value, dict) and depth:
         return _Snapshot(value, {key: _snapshot(item, depth - 1) for key, item in value.items()})

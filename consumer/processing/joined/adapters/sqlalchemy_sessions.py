@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
-from consumer.processing.joined.hook_state import AttributeHistory
+from consumer.processing.joined.hook_state import AttributeHistory, is_container
 from consumer.processing.joined.loan import Hook, Loan
 
 _SESSION_ATTRIBUTES = frozenset({*vars(Session()), *dir(Session)} - {"info"})
@@ -52,8 +52,11 @@ class TrackedSession:
         savepoint = session.get_nested_transaction()
         self._committed = savepoint or session.get_transaction()
         self._defer(listeners, (), savepoint, self._changed_values())
-        if savepoint is None and (left_by_listeners := session.info.keys() - self._keys_before_commit):
-            for key in left_by_listeners:  # otherwise the next commit could not be seen to set the same value again
+        # Remove what the commit's listeners have left, or the next commit could not be seen to set it again. After a
+        # savepoint, they may still be filling a container for the transaction's hook.
+        left_by_listeners = session.info.keys() - self._keys_before_commit
+        if removed := [key for key in left_by_listeners if not (savepoint and is_container(session.info[key]))]:
+            for key in removed:
                 del session.info[key]
             self.history.skip_changes()
 
