@@ -17,7 +17,11 @@ from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
 #: The schema revisions of each release, by commit.
-RELEASES = {"ce8e426": ("outbox_0005", "consumer_0005"), "86081b1": ("outbox_0006", "consumer_0005")}
+RELEASES = {
+    "ce8e426": ("outbox_0005", "consumer_0005"),
+    "86081b1": ("outbox_0006", "consumer_0005"),
+    "2dbd95b": ("outbox_0010", "consumer_0009"),
+}
 
 #: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.
 HARMLESS_WARNINGS = r"fsync is off|action=(migrate|partition_waits|partition_too_slow)\b"

@@ -50,7 +50,7 @@ class Scenario:
 
     Attributes:
         json_fields: The paths of the fields that each command printed, such as ``streams[].name``.
-        redis_keys: Each key as ``name type``, without the prefix and with ``<id>`` for a job ID.
+        redis_keys: Each key as ``name type``, without the prefix, and with ``<id>`` and ``<outbox>`` for those IDs.
     """
 
     def __init__(self, database_url: str, redis_url: str, prefix: str) -> None:
@@ -94,6 +94,9 @@ class Scenario:
         self._command("consumer dead requeue", "wallet", "--all", "--dry-run")
         self._command("consumer dead requeue", "wallet", "--all", "--yes")
         self._command("consumer dead discard", "wallet", "--all", "--yes")
+        self._command("consumer pause", "wallet")
+        self._command("consumer resume", "wallet")
+        self._recover()
         self._command("outbox drop-group", "wallet", "--yes", "--force")
         with psycopg.connect(self._database_url) as connection:  # a recently seen consumer cannot be deregistered
             connection.execute("UPDATE consumer_retention SET seen_at = now() - interval '1 day'")
@@ -136,6 +139,17 @@ class Scenario:
         self._command("consumer jobs list", "mail")
         self._command("consumer jobs show", "mail", *jobs, "--payload")
 
+    def _recover(self) -> None:
+        with psycopg.connect(self._database_url) as connection:  # the state after a late start, and after a refusal
+            connection.execute(
+                "INSERT INTO consumer_gaps (consumer, stream, state, cause, events) "
+                "VALUES ('wallet', 'earlier', 'skipped', 'late', 1)"
+            )
+            connection.execute("UPDATE consumer_positions SET refused_since = now(), refused_until = now()")
+        self._command("consumer gaps list", "wallet")
+        self._command("consumer gaps dismiss", "wallet", "--yes")
+        self._command("consumer adopt", "wallet", "--yes")
+
     def _command(self, name: str, *arguments: object, as_json: bool = True) -> None:
         program, *words = name.split()
         result = CliRunner().invoke(
@@ -156,7 +170,8 @@ class Scenario:
         client: Any = redis.Redis.from_url(self._redis_url, decode_responses=True)
         with client:
             for key in client.scan_iter(f"{self._prefix}*"):
-                self.redis_keys.add(f"{_UUID.sub('<id>', key.removeprefix(self._prefix))} {client.type(key)}")
+                name = re.sub(r":lease:\d+", ":lease:<outbox>", _UUID.sub("<id>", key.removeprefix(self._prefix)))
+                self.redis_keys.add(f"{name} {client.type(key)}")
 
 
 def _paths(value: Any, parent: str = "") -> Iterator[str]:
