@@ -366,4 +366,4 @@ def test_without_the_integration_uncommitted_work_fails_the_event(bank, app, pus
     assert outcomes == ["retry"] * len(UNCOMMITTED) + ["applied"] * len(harmless)
     assert (bank.failures, bank.notes) == ([("HandlerMisuse", 1)] * len(UNCOMMITTED), ["kept"])
     [warning] = [each.getMessage() for each in caplog.records if getattr(each, "action", "") == "separate_commit"]
-    assert "consumer.flask.init_app" in warning
+    assert "Consumer(database=" in warning
