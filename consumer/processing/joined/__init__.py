@@ -2,12 +2,12 @@
 
 A function cannot tell that it runs in a handler, except that its commits become permanent together::
 
-    take a connection from the application; BEGIN; insert the ledger row        transactions, drivers
-    call the handler. Each checkout in its context gets a view of the connection:   invocation, loan, connection
-        first statement         SAVEPOINT                                       savepoints
-        commit()                check deferred constraints, queue the hooks     local_settings, hook_state
+    take a connection from the application; BEGIN; insert the ledger row        `transactions`, `drivers`
+    call the handler. Each checkout in its context gets a view of the connection:   `invocation`, `loan`, `connection`
+        first statement         SAVEPOINT                                       `savepoints`
+        commit()                check deferred constraints, queue the hooks     `local_settings`, `hook_state`
         rollback(), close()     ROLLBACK TO SAVEPOINT
-    COMMIT; run the queued hooks; barrier on the consumer's own connection      transactions
+    COMMIT; run the queued hooks; barrier on the consumer's own connection      `transactions`
 
 The view is a DB-API connection, below both ORMs, so their sessions and atomic blocks run unchanged.
 
