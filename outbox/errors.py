@@ -257,9 +257,10 @@ class DatabaseUnavailable(OutboxError):
 
 
 class HandlerMisuse(OutboxError):
-    """A handler rolled back, aborted or closed its transaction, or left work unfinished; the event is retried.
+    """A handler did something that cannot be part of the event's transaction, or left work unfinished; it is retried.
 
-    To do: put work that may fail in a savepoint (`session.begin_nested()`); the message names the exact cause.
+    To do: apply the fix in the message. Usually, commit or roll back each session before using the next, and put work
+    that may fail in a savepoint (`session.begin_nested()`).
     """
 
 

@@ -48,7 +48,8 @@ class Settings(BaseSettings):
     # --- Servers
 
     #: PostgreSQL connection URL (`postgresql://`, or `postgresql+psycopg://` as for SQLAlchemy's `create_engine`) or
-    #: libpq key=value string. Optional if `PGHOST`, `PGDATABASE` or `PGSERVICE` is set. No default.
+    #: libpq key=value string. Optional if `PGHOST`, `PGDATABASE` or `PGSERVICE` is set, and for `consumer run`,
+    #: `consumer doctor`, `consumer reconcile` and `BackgroundServices` if a consumer has a `database`. No default.
     database_url: DatabaseUrl = Field(default=..., validation_alias="DATABASE_URL")
     #: Redis or Valkey URL of a server, a cluster or sentinels (docs/operations/cluster.md). No default.
     redis_url: RedisUrl = Field(default=..., validation_alias="REDIS_URL")

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 from decimal import Decimal
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import httpx
 import psycopg
 import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
 
 from consumer import Envelope
 from consumer.processing.lifespan import LifespanUser
@@ -64,11 +67,14 @@ class Shop:
 
 
 @pytest.fixture
-def shop(database_url: str) -> Iterator[Shop]:
+def shop(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
+    application = create_engine(database_url.replace("postgresql://", "postgresql+psycopg://"))
+    monkeypatch.setitem(sys.modules, "myapp.database", SimpleNamespace(SessionLocal=sessionmaker(application)))
     instance = Shop(database_url)
     yield instance
     instance.connection.close()
     instance.engine.dispose()
+    application.dispose()
 
 
 def test_every_event_attribute_is_listed() -> None:
@@ -94,9 +100,11 @@ def test_handlers_apply_valid_events_and_dead_letter_the_rest(shop: Shop) -> Non
     ]
 
 
-def test_handler_uses_the_session_factory(shop: Shop) -> None:
-    assert Processor(shop.module.crm, shop.engine).process([shop.event("customer.opened", {})]) == [APPLIED]
+def test_service_function_joins_and_separate_writes_survive(shop: Shop) -> None:
+    events = [shop.event("customer.opened", {}), shop.event("customer.checked", {})]  # the second is a duplicate key
+    assert Processor(shop.module.crm, shop.engine).process(events) == [APPLIED, RETRY]
     assert shop.all("SELECT id FROM customers") == [("w1",)]
+    assert shop.all("SELECT * FROM history") == [("w1", "attempt")]
 
 
 def test_async_handler_stores_fetched_rates(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
