@@ -236,6 +236,8 @@ class Runner:
         while True:
             try:
                 stored = self._transactions.barrier(list(checked.values()))
+                if any(item.outcome and event_id not in stored for item, event_id in checked.items()):
+                    self._transactions.check_same_server()
                 break
             except psycopg.Error as error:
                 self._reconnect_or_raise(error)

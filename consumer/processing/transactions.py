@@ -184,6 +184,9 @@ class Transactions:
         finally:
             self.rollback()
 
+    def check_same_server(self) -> None:
+        """Do nothing: commits and the barrier use the same engine."""
+
     def check_writable(self) -> None:
         """Raise DatabaseUnavailable unless the ledger accepts writes."""
         self._connect()

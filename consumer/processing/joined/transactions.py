@@ -19,6 +19,7 @@ import sqlalchemy
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
 from consumer.processing.bookkeeping import LockWait
@@ -71,6 +72,8 @@ class JoinedTransactions:
         self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain:
             self.rollback()
+        if any(item.event is None for item in unit):  # it gets no ledger row that the barrier could look for
+            self.check_same_server()
         self.connect()
         if not self._can_chain:
             self._query(READ_COMMITTED)
@@ -158,6 +161,20 @@ class JoinedTransactions:
     def has_session_settings(self) -> bool:
         """Return False: settings stay on the application's connections, as between two requests."""
         return False
+
+    def check_same_server(self) -> None:
+        """Raise DatabaseUnavailable if the connections reach different databases, as they can after a failover."""
+        self.connect()
+        self._own.check_writable()
+        theirs, ours = describe(self.raw), describe(self._own.raw)
+        self.rollback()
+        self._own.rollback()
+        if theirs.identity != ours.identity:
+            self.disconnect()  # either may have outlived a change of address
+            raise DatabaseUnavailable(
+                f"the application's database ({theirs.address}) is no longer the one that the consumer's own "
+                f"connection reaches ({ours.address}); check where both addresses lead"
+            )
 
     def check_writable(self) -> None:
         self._own.check_writable()
