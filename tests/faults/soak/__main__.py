@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import shlex
 import signal
 import sys
@@ -37,12 +38,13 @@ class Slice(NamedTuple):
     key_order: bool = False
     concurrency: int = 1
     joined: bool = False
+    quota: int = 0
 
     def __str__(self) -> str:
         """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
         some += " --key-order" * self.key_order + f" --concurrency {self.concurrency}" * (self.concurrency > 1)
-        some += " --database" * self.joined
+        some += " --database" * self.joined + f" --quota {self.quota}" * bool(self.quota)
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
@@ -61,6 +63,7 @@ def slices(args: argparse.Namespace, seed: int) -> Iterator[Slice]:
             args.key_order,
             args.concurrency,
             args.database,
+            args.quota,
         )
 
 
@@ -78,6 +81,7 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--key-order", action="store_true", help="run three processes of an Order.KEY consumer")
     parser.add_argument("--concurrency", type=int, default=1, help="handlers in flight per consumer process")
     parser.add_argument("--database", action="store_true", help="use Consumer(database=…), on each driver in turn")
+    parser.add_argument("--quota", type=int, default=0, help="producer transactions per fault; default: no limit")
     parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
@@ -136,7 +140,7 @@ def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
 
         before = signal.signal(signal.SIGINT, end_early)
         try:
-            running.run(part.seconds)
+            running.run(part.seconds, quota=part.quota or math.inf)
         except AssertionError as error:
             violations = str(error)
         except FaultInjectionError as error:

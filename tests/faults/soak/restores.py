@@ -161,7 +161,7 @@ class Restores:
     def _wait_for_progress(self) -> None:
         """Wait until every consumer has processed an event that was committed after this call.
 
-        New events wait for a backfill, so each of its pages restarts the time limit.
+        New events wait for a backfill or a backlog, so each page or new ledger row restarts the time limit.
         """
         committed = self._soak.writers.committed
         earlier = len(committed)
@@ -171,16 +171,18 @@ class Restores:
             ids = [event.id for event in list(committed)[earlier:]]
             return connection.execute(_ANY_PROCESSED, (name, ids)).fetchone() == (True,)
 
-        def gaps(connection: psycopg.Connection[Any]) -> list[Any]:
-            return connection.execute("SELECT after FROM public.consumer_gaps WHERE cause = 'restored'").fetchall()
+        def position(connection: psycopg.Connection[Any]) -> list[Any]:
+            gaps = connection.execute("SELECT after FROM public.consumer_gaps WHERE cause = 'restored'").fetchall()
+            return [gaps, connection.execute("SELECT count(*) FROM public.processed_messages").fetchone()]
 
         def advanced(connection: psycopg.Connection[Any], name: str, before: list[Any]) -> bool:
-            return processed(connection, name) or gaps(connection) != before
+            return processed(connection, name) or position(connection) != before
 
         for name, database in self._soak.databases.items():
             with database.connect() as connection:
                 while not processed(connection, name):
-                    self._expect(partial(advanced, connection, name, gaps(connection)), f"{name} processes a new event")
+                    before = position(connection)
+                    self._expect(partial(advanced, connection, name, before), f"{name} processes a new event")
 
     def _expect(self, condition: Callable[[], object], message: str) -> None:
         with _recovery():
