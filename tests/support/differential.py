@@ -68,7 +68,7 @@ SQL = {
 #: Relative frequencies of the operations.
 WRITES = {
     "insert": 4, "function": 2, "with_insert": 1, "update": 2, "update_shared": 2, "lock": 1, "delete": 1,
-    "duplicate": 1, "orphan": 2, "adopt": 1, "add": 2, "save": 3, "save_duplicate": 1,
+    "duplicate": 3, "orphan": 2, "adopt": 1, "add": 2, "save": 3, "save_duplicate": 1,
 }  # fmt: skip
 OTHERS = {
     "read": 5, "bad_read": 1, "set_local": 2, "set_config": 1, "bound_set_config": 1, "remember": 4,
@@ -171,19 +171,20 @@ class DirectRun:
 
     def _choose(self) -> Iterator[tuple[int, str]]:
         chance, numbers = self._random, range(len(self._actors))
-        is_careful, number = chance.random() < 0.6, 0  # a careful program avoids most hazards
-        for _ in range(chance.randint(4, 28)):
+        style = chance.choice(["careful", "careful", "careful", "overlapping", "overlapping", "forgetful", "aborting"])
+        number, may_overlap, may_commit_aborted = 0, style == "overlapping", style == "aborting"
+        for _ in range(chance.randint(8, 28)):
             number = chance.choice(numbers) if chance.random() < 0.4 else number
             weights = WRITES | OTHERS
             if self._other_writers(number):
-                weights = dict(OTHERS) if is_careful else weights | {"update_shared": 0}
+                weights = weights | {"update_shared": 0, "insert": 20, "rollback": 12} if may_overlap else dict(OTHERS)
             if number in self._aborted.values():
-                weights |= {"rollback": 30, "rollback_to": 30, "commit": 0 if is_careful else 20}
+                weights |= {"rollback": 30, "rollback_to": 30, "commit": 60 if may_commit_aborted else 0}
             yield number, chance.choices(list(weights), list(weights.values()))[0]
         for number in chance.sample(numbers, len(numbers)):
-            if number and chance.random() < 0.15:  # a handler would commit actor 0
+            if number and (style == "forgetful" or chance.random() < 0.1):  # a handler would commit actor 0
                 continue
-            may_commit = not (is_careful and number in self._aborted.values())
+            may_commit = may_commit_aborted or number not in self._aborted.values()
             yield number, "commit" if may_commit and chance.random() < 0.7 else "rollback"
             if number == 0 or chance.random() < 0.5:
                 yield number, "close"

@@ -146,7 +146,7 @@ class SqlalchemyApplication(Application):
 
     def actors(self, seed: int, log: Log, session: Any = None) -> list[Actor]:
         chance, actors = random.Random(f"actors {seed}"), []
-        for number in range(chance.randint(1, 4)):
+        for number in range(chance.choice([1, 2, 2, 3, 3, 4])):
             if engine := chance.choice([None, None, None, self._engine, self._autocommit]):
                 actors.append(ConnectionActor(engine.connect))
             else:

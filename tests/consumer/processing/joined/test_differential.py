@@ -16,8 +16,8 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # programs misuse failed sessions
 
 SEEDS = [
-    pytest.param(range(6, 60), marks=pytest.mark.long, id="some"),
-    pytest.param(range(60, 1000), marks=pytest.mark.extended, id="many"),
+    pytest.param(range(6, 42), marks=pytest.mark.long, id="some"),
+    pytest.param(range(42, 1000), marks=pytest.mark.extended, id="many"),
 ]
 
 
