@@ -6,12 +6,12 @@ from typing import Final
 
 _OTHER_LOOP: Final = (
     "the handler used an async client, engine or lock that belongs to another event loop, such as FastAPI's. Async "
-    "handlers have their own loop: create their clients in Consumer.lifespan, and use the session that they receive"
+    "handlers have their own loop: create their clients in Consumer.lifespan, and pass your engine as "
+    "Consumer(database=…)"
 )
 _NO_APP_CONTEXT: Final = (
-    "the handler needs a Flask app context. With Flask-SQLAlchemy, call consumer.flask.init_app(consumer, app) when "
-    "the module that you run is imported; in a context that you push yourself, db.session is outside the event's "
-    "transaction. Otherwise return app.app_context() from Consumer.around"
+    "the handler needs a Flask app context. With Flask-SQLAlchemy, pass Consumer(database=db); without that, "
+    "db.session is outside the event's transaction. Otherwise return app.app_context() from Consumer.around"
 )
 #: asyncio and Flask raise a plain RuntimeError, so only the message identifies the cause.
 _BY_MESSAGE: Final = {

@@ -55,7 +55,7 @@ class _LostWorkCheck:
         if self._is_lost and kind is None:
             raise HandlerMisuse(
                 "the handler left uncommitted work in Flask-SQLAlchemy's db.session, which is outside the event's "
-                "transaction: call consumer.flask.init_app(consumer, app)"
+                "transaction: pass Consumer(database=db)"
             )
 
     def watch(self, app: Any) -> None:

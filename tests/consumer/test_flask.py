@@ -326,7 +326,7 @@ def test_misconfiguration_is_rejected():
         init_app(consumer, Flask("plain"))
     with pytest.raises(SettingsError, match="SQLALCHEMY_DATABASE_URI"):
         init_app(consumer, create_app(None))
-    with pytest.raises(SettingsError, match="consumer.flask.init_app"):
+    with pytest.raises(SettingsError, match="database=db"):
         Consumer("bank", topics=["bank"], session_factory=db.session)
 
 

@@ -24,7 +24,7 @@ def advice_logged(handler, caplog, attempts):
 @pytest.mark.parametrize("attempts", [1, 3])
 def test_missing_flask_integration_is_named_once(caplog, attempts):
     (advice,) = advice_logged(lambda event, session: current_app.name, caplog, attempts)
-    assert "consumer.flask.init_app" in advice
+    assert "database=db" in advice
 
 
 @pytest.mark.parametrize("kind", ["future", "queue", "wrapped"])
