@@ -36,7 +36,6 @@ _T = TypeVar("_T")
 
 #: Age at which the catalogs are read again. Until then, a new deferred constraint fails the event at its real commit.
 _CATALOG_SECONDS = 10.0
-_NO_SAVEPOINT = "3B001"
 #: Ends a statement whose cancel request was lost, unless the application has a shorter limit. In seconds.
 _LIMIT_STATEMENTS = """SELECT set_config('statement_timeout', '{0}s', true)
     WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{0}s'"""
@@ -132,8 +131,8 @@ class JoinedTransactions:
             if not chains:
                 self._call(driver.commit)
         except psycopg.Error as error:
-            if invocation and errors.sqlstate(error) == _NO_SAVEPOINT:
-                invocation.escaped = True
+            if invocation:
+                invocation.loan.failure = error
             raise
         self._is_open = self.is_chained = chains
 
