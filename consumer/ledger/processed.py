@@ -12,9 +12,11 @@ Invariants:
 from __future__ import annotations
 
 import enum
+import re
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
+from functools import lru_cache
 
 from consumer.ledger.key_backlog import OrderingKey, lock_id
 from consumer.ledger.statements import (
@@ -24,12 +26,15 @@ from consumer.ledger.statements import (
     milliseconds,
     qualify,
     uuid_array,
+    with_literals,
     with_lock_timeout,
 )
 from consumer.ledger.versions import Entity
 
 #: A statement with ``$n`` placeholders, and its values.
-Claim = tuple[str, Sequence[str | int]]
+Claim = tuple[str, list[str]]
+#: Yields as many rows as the value of the `ClaimResult` that `storing_result` stored.
+STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.claim')::int)"
 
 
 class ClaimResult(enum.Enum):
@@ -136,7 +141,7 @@ class ProcessedMessages(ConsumerQueries):
     def claim_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Claim:
         """Like `claim_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex, *key]
-        return qualify(self.schema, self._CLAIM_KEYED), [*values, lock_id(self.schema, self.consumer, key)]
+        return qualify(self.schema, self._CLAIM_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
 
     def claim_one(self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float) -> Claim:
         """Return a statement (``$n`` placeholders) and its values: `claim` for one event, yielding a `ClaimResult`.
@@ -146,7 +151,7 @@ class ProcessedMessages(ConsumerQueries):
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
         if entity is None:
             return qualify(self.schema, self._CLAIM_UNORDERED), values
-        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, version]
+        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, str(version)]
 
     def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
         """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
@@ -183,6 +188,18 @@ class ProcessedMessages(ConsumerQueries):
             cursor.itersize = 5000
             cursor.execute(qualify(self.schema, statement), (self.consumer, since))
             yield from cursor
+
+
+def storing_result(claim: Claim) -> str:
+    """Return the statement with its values, for a script. Some drivers report only a script's last row count."""
+    return with_literals(_storing_template(claim[0]), {str(n): value for n, value in enumerate(claim[1], 1)})
+
+
+@lru_cache(maxsize=64)
+def _storing_template(statement: str) -> str:
+    storing = statement.replace("SELECT result,", "SELECT set_config('consumer.claim', result::text, true),")
+    casts = dict(re.findall(r"\$(\d)(::\w+)", storing))  # a parameter has one type, but each literal needs the cast
+    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", storing)
 
 
 def claim_key(schema: str) -> str:

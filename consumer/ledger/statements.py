@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
@@ -26,6 +27,7 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
+_PLAIN_TEXT = re.compile(r"[\w *./-]*", re.ASCII)
 _TABLES = (
     "processed_messages",
     "entity_versions",
@@ -130,6 +132,8 @@ def with_literals(query: str, parameters: Any) -> str:
 
 
 def _literal(value: object) -> str:
+    if type(value) is str and _PLAIN_TEXT.fullmatch(value):  # psycopg takes 15 times as long
+        return f"'{value}'"
     if isinstance(value, list):  # without a connection, psycopg doubles the apostrophes in an array of bytes twice
         value = [rf"\x{item.hex()}" if isinstance(item, bytes | memoryview) else item for item in value]
     return sql.quote(value)

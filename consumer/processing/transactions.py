@@ -268,8 +268,7 @@ class Transactions:
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
 
-    def _encode(self, text: str, parameters: Sequence[str | int]) -> Statement:
-        values = list(map(str, parameters))
+    def _encode(self, text: str, values: Sequence[str]) -> Statement:
         encoding = "ascii" if text.isascii() and "".join(values).isascii() else self.raw.info.encoding  # a slow lookup
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 

@@ -17,7 +17,7 @@ from consumer.processing.joined.database import active_scope
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
-from consumer.processing.joined.savepoints import Work
+from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, Work
 from consumer.processing.joined.startup import check_handlers, open_database
 from consumer.processing.planning import Unit
 from consumer.testing.ledger import MemoryLedger
@@ -49,7 +49,7 @@ class DatabaseTransactions(SessionTransactions):
             return super().invocation(handler)
         driver = self._driver = self._database.check_out()
         driver.call(driver.begin)
-        driver.call(driver.send, "SAVEPOINT rehearsal")
+        driver.call(driver.send, "SAVEPOINT rehearsal", FIRST_SAVEPOINT)
         connection: Any = ApplicationConnection(lambda text: driver.call(driver.query, text))
         self._loan, self._recorded = Loan(driver, read_catalog(connection) if driver.is_postgresql else Catalog()), []
         interceptors.append(self)

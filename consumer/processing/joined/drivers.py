@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
-from functools import lru_cache
 from typing import Any, TypeVar
 
 import psycopg
@@ -17,7 +15,6 @@ import sqlalchemy
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from consumer.ledger.statements import with_literals
 from consumer.processing import timeouts
 from consumer.processing.event_loop import is_on_loop, run_on_loop
 
@@ -54,18 +51,16 @@ class Driver:
     def begin(self) -> None:
         """Begin a transaction, unless the driver does so at the first statement."""
 
-    def send(self, *statements: str) -> None:
-        """Execute statements without results, in one round trip."""
+    def send(self, *statements: str) -> int:
+        """Execute statements in one round trip. If the last one is a SELECT, return its row count."""
         with closing(self.connection.cursor()) as cursor:
             cursor.execute("; ".join(statements))
+            return int(cursor.rowcount)
 
-    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
-        """Execute one statement, whose placeholders are ``$n``."""
-        return self._fetch(with_literals(_named(text), dict(zip(_NAMES, values, strict=False))) if values else text)
-
-    def _fetch(self, *arguments: Any) -> list[Row]:
+    def query(self, text: str) -> list[Row]:
+        """Execute one statement."""
         with closing(self.connection.cursor()) as cursor:
-            cursor.execute(*arguments)
+            cursor.execute(text)
             return list(map(tuple, cursor.fetchall())) if cursor.description else []
 
     def commit(self) -> None:
@@ -80,6 +75,11 @@ class Driver:
     @property
     def is_closed(self) -> bool:
         return bool(self.native.closed)
+
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether a transaction is open, even an aborted one."""
+        return self.native.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
     def is_aborted_by(self, error: BaseException) -> bool:
         """Whether the server may have aborted the transaction, as opposed to the driver refusing a statement."""
@@ -108,12 +108,11 @@ class Driver:
 class Psycopg(Driver):
     """psycopg 3. The application's cursor class and row factory are bypassed."""
 
-    def send(self, *statements: str) -> None:
-        psycopg.Cursor(self.native).execute("; ".join(statements), prepare=False)
+    def send(self, *statements: str) -> int:
+        return _last_row_count(psycopg.Cursor(self.native).execute("; ".join(statements), prepare=False))
 
-    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
-        cursor = psycopg.RawCursor(self.native, row_factory=tuple_row)
-        cursor.execute(text, list(map(str, values)) or None, prepare=None if values else False)
+    def query(self, text: str) -> list[Row]:
+        cursor = psycopg.Cursor(self.native, row_factory=tuple_row).execute(text, prepare=False)
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _cancel(self) -> None:
@@ -125,8 +124,8 @@ class AsyncPsycopg(Driver):
 
     is_async = True
 
-    def send(self, *statements: str) -> None:
-        sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False))
+    def send(self, *statements: str) -> int:
+        return _last_row_count(sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False)))
 
 
 class Asyncpg(Driver):
@@ -134,14 +133,12 @@ class Asyncpg(Driver):
 
     is_async = True
 
-    def send(self, *statements: str) -> None:
+    def send(self, *statements: str) -> int:
         try:
-            sqlalchemy.util.await_only(self.native.execute("; ".join(statements)))
+            status = sqlalchemy.util.await_only(self.native.execute("; ".join(statements)))
         except Exception as error:
             self.connection._handle_exception(error)  # raises the DB-API error that SQLAlchemy expects
-
-    def query(self, text: str, values: Sequence[str | int] = ()) -> list[Row]:
-        return self._fetch(text, values)
+        return int(status.removeprefix("SELECT ")) if status.startswith("SELECT ") else 0
 
     def begin(self) -> None:
         self.query("SELECT")
@@ -149,6 +146,10 @@ class Asyncpg(Driver):
     @property
     def is_closed(self) -> bool:
         return bool(self.native.is_closed())
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return not self.is_closed and self.native.is_in_transaction()
 
     def is_aborted_by(self, error: BaseException) -> bool:
         from_server = getattr(error.__cause__ or error, "severity", None) is not None
@@ -167,9 +168,10 @@ class Sqlite(Driver):
         if not self.native.in_transaction:  # otherwise releasing a savepoint would commit
             self.send("BEGIN")
 
-    def send(self, *statements: str) -> None:
+    def send(self, *statements: str) -> int:
         for statement in statements:
             super().send(statement)
+        return 0
 
     @property
     def is_closed(self) -> bool:
@@ -212,9 +214,7 @@ class _TaskLock(AbstractContextManager[None]):
         self._lock.release()
 
 
-_NAMES = [str(number) for number in range(1, 10)]
-
-
-@lru_cache(maxsize=64)
-def _named(text: str) -> str:
-    return re.sub(r"\$(\d)", r"%(\1)s", text)
+def _last_row_count(cursor: Any) -> int:
+    while cursor.nextset():
+        pass
+    return int(cursor.rowcount)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from consumer.ledger.catalog import Catalog
+from consumer.ledger.statements import with_literals
 from consumer.processing import timeouts
 from consumer.processing.event_loop import is_on_loop
 from consumer.processing.joined.drivers import Driver
@@ -144,7 +145,7 @@ class Loan:
                 self.fail_uncommitted(write)
 
     def _setting(self, name: str) -> str | None:
-        value: str | None = self.driver.query("SELECT current_setting($1, true)", [name])[0][0]
+        value: str | None = self.driver.query(with_literals("SELECT current_setting(%s, true)", [name]))[0][0]
         return value
 
     def _send(self, *statements: str) -> None:

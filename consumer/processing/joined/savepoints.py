@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from consumer.processing.joined.local_settings import LocalSettings, Values
 from consumer.processing.sql_text import Effect
 
+FIRST_SAVEPOINT = "SAVEPOINT consumer_0"
+
 
 class Work:
     """A transaction of the application, or one of its savepoints, which has a `name` and a `parent`.
@@ -74,16 +76,16 @@ class _Savepoint:
 
 
 class Savepoints:
-    """The savepoints of one handler call. `send` executes statements in one round trip."""
+    """The savepoints of a handler call that follows `FIRST_SAVEPOINT`. `send` takes one round trip."""
 
     def __init__(self, send: Callable[..., None], settings: LocalSettings) -> None:
         self._send, self._settings = send, settings
-        self._stack: list[_Savepoint] = []
+        self._stack = [_Savepoint("consumer_0", settings.applied)]
 
     @property
     def closing(self) -> list[str]:
         """Statements that fail if the transaction was aborted or ended without this object's knowledge."""
-        return [f"RELEASE SAVEPOINT {each.name}" for each in self._stack[:1]]
+        return [f"RELEASE SAVEPOINT {self._stack[0].name}"]
 
     def prepare(self, work: Work) -> None:
         """Make sure that the next statement of `work` can be undone."""
@@ -94,7 +96,7 @@ class Savepoints:
     def renew(self, *first: str, ending: Work | None = None) -> None:
         """Execute `first`, and leave an unused savepoint on top. `ending` no longer needs its own."""
         stack, statements = self._stack, list(first)
-        if stack and not stack[-1].covers:
+        if not stack[-1].covers:
             if statements:
                 self._send(*statements)
             return

@@ -1,5 +1,7 @@
 """The transactions of one group of deliveries, on a connection of the application.
 
+One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
+
 The barrier runs on the consumer's own connection: one flush covers the whole server. It ends every group, because it
 also proves that both connections still reach the same server.
 """
@@ -19,6 +21,7 @@ import sqlalchemy
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.processed import STORED_RESULT, storing_result
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
@@ -27,6 +30,7 @@ from consumer.processing.joined.database import Database
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Transactions, first_statement
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -36,6 +40,8 @@ _T = TypeVar("_T")
 
 #: Age at which the catalogs are read again. Until then, a new deferred constraint fails the event at its real commit.
 _CATALOG_SECONDS = 10.0
+#: The transaction was ended or aborted before `Savepoints.closing`.
+_RELEASE_ERRORS = ("3B001", "25P02")
 #: Ends a statement whose cancel request was lost, unless the application has a shorter limit. In seconds.
 _LIMIT_STATEMENTS = """SELECT set_config('statement_timeout', '{0}s', true)
     WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{0}s'"""
@@ -57,6 +63,9 @@ class JoinedTransactions:
         self._own = Transactions(engine, ledger, lock_wait, runs_handlers=False)
         self._driver: Driver | None = None
         self._invocation: JoinedInvocation | None = None
+        # The unit whose transaction the last commit began, and the result of its ledger insert.
+        self._begun: tuple[Unit, int] | None = None
+        self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._catalog, self._catalog_read_at = Catalog(), -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
         self.is_reused = self.is_chained = False
@@ -69,16 +78,20 @@ class JoinedTransactions:
     def begin(self, unit: Unit) -> ClaimResult | None:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
-        if not self._can_chain:
+        if not self._can_chain or (self._begun and self._begun[0] is not unit):
             self.rollback()
         if any(item.event is None for item in unit):  # it gets no ledger row that the barrier could look for
             self.check_same_server()
         self.connect()
+        assert self._driver is not None
+        begun, self._begun = self._begun, None
         if not self._can_chain:
             self._query(READ_COMMITTED)
-        elif claim := first_statement(self._ledger, unit, self._lock_wait.seconds):
-            return ClaimResult(str(self._query(*claim)[0][0]).encode())
-        return None
+        elif not begun and (opening := self._opening(unit)):
+            self._call(self._driver.begin)
+            begun = unit, self._call(self._driver.send, *opening)
+        self._ends_with_savepoint = begun is not None
+        return ClaimResult(b"%d" % begun[1]) if begun else None
 
     def connect(self) -> None:
         """Take a connection unless one is checked out, and use it for a transaction."""
@@ -106,14 +119,15 @@ class JoinedTransactions:
         assert driver is not None
         if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
             self._catalog, self._catalog_read_at = read_catalog(self.raw), time.monotonic()
-        if handler.timeout_seconds:
-            self._call(driver.send, _LIMIT_STATEMENTS.format(math.ceil(handler.timeout_seconds) + 1))
+        limit = [_LIMIT_STATEMENTS.format(math.ceil(handler.timeout_seconds) + 1)] if handler.timeout_seconds else []
+        if limit or not self._ends_with_savepoint:
+            self._call(driver.send, *limit, FIRST_SAVEPOINT)
         driver.is_reused = True
         self._invocation = JoinedInvocation(handler, self._database(), Loan(driver, self._catalog), self._engine)
         return self._invocation
 
     def commit(self, last: object, *, durable: bool, following: Unit | None) -> None:
-        """Commit, and begin the transaction of `following` where possible.
+        """Commit, and begin the transaction of `following` where possible, in the same round trip.
 
         Raises:
             psycopg.Error: The transaction failed, or the connection was lost and it may have committed.
@@ -125,15 +139,20 @@ class JoinedTransactions:
         statements = invocation.loan.savepoints.closing if invocation else []
         statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
         chains = self._can_chain and following is not None and _has_handler(following)
+        # Only after a handler: the rerun that resolves an error in these statements must not send them again.
+        opening = self._opening(following) if chains and following and invocation else []
+        statements += ["COMMIT AND CHAIN", *opening] if chains else []
         try:
-            if chains or statements:
-                self._call(driver.send, *statements, *(["COMMIT AND CHAIN"] if chains else []))
+            rows = self._call(driver.send, *statements) if statements else 0
             if not chains:
                 self._call(driver.commit)
         except psycopg.Error as error:
             if invocation:
                 invocation.loan.failure = error
+            if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
+                self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
+        self._begun = (following, rows) if following and opening else None
         self._is_open = self.is_chained = chains
 
     @contextmanager
@@ -144,7 +163,8 @@ class JoinedTransactions:
 
     def rollback(self) -> None:
         """Roll back any open transaction. If that fails, discard the connection, which has the same effect."""
-        is_open, self._is_open, self.is_chained, self._invocation = self._is_open, False, False, None
+        is_open, self._is_open, self.is_chained = self._is_open, False, False
+        self._invocation = self._begun = None
         if is_open and self._driver:
             try:
                 self._call(self._driver.rollback)
@@ -202,13 +222,20 @@ class JoinedTransactions:
             self.rollback()
         driver, self._driver = self._driver, None
         self._is_open = self.is_chained = False
+        self._begun = None
         if driver:
             self._is_lost = discard or driver.is_closed
             driver.release(self._is_lost)
 
-    def _query(self, text: str, values: Sequence[str | int] = ()) -> list[tuple[Any, ...]]:
+    def _opening(self, unit: Unit) -> list[str]:
+        """Return the statements that prepare a single new event. The last one's row count is the `ClaimResult`."""
+        claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        return [storing_result(claim), FIRST_SAVEPOINT, STORED_RESULT] if claim else []
+
+    def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None
-        return self._call(self._driver.query, text, values)
+        self._ends_with_savepoint = False
+        return self._call(self._driver.query, text)
 
     def _call(self, work: Callable[..., _T], *arguments: Any) -> _T:
         driver = self._driver

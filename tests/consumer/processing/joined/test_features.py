@@ -5,12 +5,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+import psycopg
 import pytest
 from sqlalchemy import text
 from sqlalchemy.event import listen
 
 from consumer import Execute, Order, Reject, Retry, RetryLater, first_time
+from consumer.ledger import Ledger
 from consumer.processing import timeouts
+from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
@@ -72,6 +75,13 @@ def test_version_orders(app, bank, order, outcomes, notes):
     assert bank.notes == notes
 
 
+@pytest.mark.parametrize(("order", "outcome"), [(Order.LATEST, "applied"), (Order.NEXT, "parked")])
+def test_large_version(sync_app, bank, order, outcome):
+    consumer = sync_app.consumer()
+    consumer.on("e", order=order)(lambda event: None)
+    assert processor(bank, consumer).process([delivery("e", version=n) for n in (1, 2**62)]) == ["applied", outcome]
+
+
 def test_failure_blocks_only_its_key(app, bank):
     failing, consumer = {"a1"}, app.consumer()
 
@@ -86,6 +96,31 @@ def test_failure_blocks_only_its_key(app, bank):
     failing.clear()
     eventually(lambda: (bank.retry(worker), not bank.failures)[1])
     assert bank.notes == ["b1", "a1", "a2"]
+
+
+def test_locked_ledger_row_of_the_next_event_does_not_fail_this_one(app, bank):
+    """The next event's ledger insert shares a round trip with the commit."""
+    consumer, calls = app.consumer(), []
+    consumer.on("e")(app.adapted(lambda event: (calls.append(event.payload), app.add_note(event.payload))[1]))
+    events, worker = [delivery("e", n) for n in range(3)], Processor(consumer, bank.engine(), patience_seconds=0.05)
+    bank.callback(worker.close)
+    with psycopg.connect(bank.url) as frozen:
+        Ledger("bank").processed.claim(frozen, [events[1].event().id])
+        assert worker.process(events) == ["applied", "held", "applied"]
+    assert (calls, bank.notes, bank.failures) == ([0, 2], ["0", "2"], [])
+
+
+def test_rollback_does_not_undo_the_ledgers_statements(app, bank):
+    """Waking the next version follows the ledger insert, and so the savepoint that is sent with it."""
+    consumer = app.consumer()
+
+    def roll_back(event):
+        with app.Session() as session:
+            session.execute(ADD_NOTE, {"body": "undone"})
+
+    consumer.on("e", order=Order.NEXT)(app.adapted(roll_back))
+    assert processor(bank, consumer).process([delivery("e", version=n) for n in (2, 1)]) == ["parked", "applied"]
+    assert bank.column("SELECT next_attempt_at <= now() FROM message_failures") == [True]
 
 
 def test_batch_is_split_around_its_failure(app, bank):
