@@ -33,7 +33,8 @@ from consumer.ledger.versions import Entity
 
 #: A statement with ``$n`` placeholders, and its values.
 Claim = tuple[str, list[str]]
-#: Yields as many rows as the value of the `ClaimResult` that `storing_result` stored.
+#: Follows a claim in a script, and yields as many rows as the value of its `ClaimResult`. Some drivers report only the
+#: row count of a script's last statement.
 STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.claim')::int)"
 
 
@@ -95,6 +96,18 @@ class ProcessedMessages(ConsumerQueries):
         [(count, claimed)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
         return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, claimed)))
 
+    # Without CTEs, which would double the time to plan it. A duplicate yields no row, and runs no handler that would
+    # need lock_timeout restored.
+    _CLAIM_UNORDERED = """
+        INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid
+        WHERE concat(
+            set_config('consumer.lock_timeout', current_setting('lock_timeout'), true),
+            set_config('lock_timeout', $1, true), set_config('application_name', $2, true),
+            set_config('consumer.claim', '0', true)) <> ''
+        ON CONFLICT (consumer, event_id) DO NOTHING
+        RETURNING set_config('consumer.claim', '2', true),
+                  set_config('lock_timeout', current_setting('consumer.lock_timeout'), true)
+    """
     # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
     _CLAIM_ONE = """
         WITH before AS MATERIALIZED (
@@ -104,13 +117,6 @@ class ProcessedMessages(ConsumerQueries):
             INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
             ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
         )"""
-    _CLAIM_UNORDERED = (
-        _CLAIM_ONE
-        + """
-        SELECT result, set_config('lock_timeout', lock_timeout, true)
-        FROM before, (SELECT 2 * count(*) FROM claimed) AS r (result)
-        """
-    )
     _CLAIM_ORDERED = (
         _CLAIM_ONE
         + """, advanced AS (
@@ -120,7 +126,8 @@ class ProcessedMessages(ConsumerQueries):
             WHERE CASE WHEN $6 = '' THEN coalesce(v.version, 0) = $8 - 1 ELSE coalesce(v.version < $8, true) END
             RETURNING version
         )
-        SELECT result, set_config('lock_timeout', lock_timeout, true) FROM before, (
+        SELECT set_config('consumer.claim', result::text, true), set_config('lock_timeout', lock_timeout, true)
+        FROM before, (
             SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM claimed) c
         ) AS r (result)
         """
@@ -128,7 +135,8 @@ class ProcessedMessages(ConsumerQueries):
     _CLAIM_KEYED = (
         _CLAIM_ONE
         + """
-        SELECT result, set_config('lock_timeout', lock_timeout, true) FROM before, (
+        SELECT set_config('consumer.claim', result::text, true), set_config('lock_timeout', lock_timeout, true)
+        FROM before, (
             SELECT CASE
                 WHEN count(*) = 0 THEN 0
                 WHEN EXISTS (SELECT FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6) THEN 1
@@ -146,7 +154,8 @@ class ProcessedMessages(ConsumerQueries):
     def claim_one(self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float) -> Claim:
         """Return a statement (``$n`` placeholders) and its values: `claim` for one event, yielding a `ClaimResult`.
 
-        With an entity, it also locks the version row and advances it if `version` is in order.
+        No row also means a duplicate. With an entity, it also locks the version row, and advances it if `version` is
+        in order.
         """
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
         if entity is None:
@@ -190,16 +199,15 @@ class ProcessedMessages(ConsumerQueries):
             yield from cursor
 
 
-def storing_result(claim: Claim) -> str:
-    """Return the statement with its values, for a script. Some drivers report only a script's last row count."""
-    return with_literals(_storing_template(claim[0]), {str(n): value for n, value in enumerate(claim[1], 1)})
+def as_script(claim: Claim) -> str:
+    """Return the statement with its values, for a script."""
+    return with_literals(_script_template(claim[0]), {str(n): value for n, value in enumerate(claim[1], 1)})
 
 
 @lru_cache(maxsize=64)
-def _storing_template(statement: str) -> str:
-    storing = statement.replace("SELECT result,", "SELECT set_config('consumer.claim', result::text, true),")
-    casts = dict(re.findall(r"\$(\d)(::\w+)", storing))  # a parameter has one type, but each literal needs the cast
-    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", storing)
+def _script_template(statement: str) -> str:
+    casts = dict(re.findall(r"\$(\d)(::\w+)", statement))  # each literal needs its parameter's cast
+    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
 
 
 def claim_key(schema: str) -> str:

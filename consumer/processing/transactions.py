@@ -104,7 +104,7 @@ class Transactions:
             return None  # psycopg sends BEGIN before the first statement
         if isinstance(reply, psycopg.Error):
             raise reply
-        return ClaimResult(reply.get_value(0, 0))
+        return ClaimResult(reply.get_value(0, 0)) if reply.ntuples else ClaimResult.DUPLICATE
 
     def invocation(self, handler: Registered) -> Invocation:
         """Prepare a handler call in the open transaction."""
@@ -115,6 +115,10 @@ class Transactions:
             set_local(self.raw, **self._settings.local)
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
+
+    def run_handler(self, work: Callable[[], None]) -> None:
+        """Run a handler call and its commit."""
+        work()
 
     def commit(self, last: Statement | None, *, durable: bool, following: Unit | None) -> None:
         """Execute `last`, commit, and begin the transaction of `following` where possible, all in one round trip.

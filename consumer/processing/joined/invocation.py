@@ -56,7 +56,8 @@ class JoinedInvocation:
         """Call the handler and commit its session. See `Invocation.run`."""
         self._overdue, driver = overdue, self.loan.driver
         argument = list(events) if self._handler.batch else events[0]
-        result = in_own_context(partial(driver.call, self._in_scope, argument, events[0].type))
+        call = partial(self._in_scope, argument, events[0].type)
+        result = driver.call(call) if driver.is_async else in_own_context(call)  # a task has its own context
         if self.loan.failure:
             raise self.loan.failure
         if driver.is_closed:

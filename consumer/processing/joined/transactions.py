@@ -21,7 +21,7 @@ import sqlalchemy
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
-from consumer.ledger.processed import STORED_RESULT, storing_result
+from consumer.ledger.processed import STORED_RESULT, as_script
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
@@ -125,6 +125,11 @@ class JoinedTransactions:
         driver.is_reused = True
         self._invocation = JoinedInvocation(handler, self._database(), Loan(driver, self._catalog), self._engine)
         return self._invocation
+
+    def run_handler(self, work: Callable[[], None]) -> None:
+        """Run a handler call and its commit. For an async driver, that takes one switch to the event loop's thread."""
+        assert self._driver is not None
+        self._driver.call(work)
 
     def commit(self, last: object, *, durable: bool, following: Unit | None) -> None:
         """Commit, and begin the transaction of `following` where possible, in the same round trip.
@@ -230,7 +235,7 @@ class JoinedTransactions:
     def _opening(self, unit: Unit) -> list[str]:
         """Return the statements that prepare a single new event. The last one's row count is the `ClaimResult`."""
         claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
-        return [storing_result(claim), FIRST_SAVEPOINT, STORED_RESULT] if claim else []
+        return [as_script(claim), FIRST_SAVEPOINT, STORED_RESULT] if claim else []
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None

@@ -1,6 +1,7 @@
 """Undocumented library attributes on which `consumer.processing.joined` depends. Each test names its module."""
 
 import asyncio
+import time
 
 import flask
 import pytest
@@ -36,6 +37,7 @@ def test_pooled_connection_used_by_sqlalchemy_pool_and_engine():
     with create_engine("sqlite://").connect() as connection:
         assert connection._dbapi_connection is connection.connection
         assert connection.connection._connection_record.info is connection.info
+        assert connection.connection._connection_record.starttime <= time.time()
         assert callable(connection.connection._close_special)
 
 
