@@ -78,13 +78,27 @@ class Pipeline:
                 results.append(reply)
         return results, error
 
+    def execute_script(self, text: str) -> PGresult:
+        """Execute statements without parameters as one simple query. Return the last result, or raise its error."""
+        replies: list[PGresult] = []
+        try:
+            self._raw.pgconn.send_query(text.encode("ascii" if text.isascii() else self._raw.info.encoding))
+            self._receive(replies, is_pipelined=False)
+        except BaseException as error:
+            if not isinstance(error, UnicodeError):
+                self._raw.close()  # the protocol state is unknown
+            raise
+        if failed := next((reply for reply in replies if reply.status == _ERROR), None):
+            raise self._error(failed)
+        return replies[-1]
+
     def deallocate(self) -> None:
         """Drop the prepared statements. Call this after psycopg's rollback, which may or may not have dropped them."""
         if self._prepared:
             self._prepared.clear()
             self.execute([Statement(b"DEALLOCATE ALL")])
 
-    def _receive(self, replies: list[PGresult]) -> None:
+    def _receive(self, replies: list[PGresult], *, is_pipelined: bool = True) -> None:
         pgconn, poll = self._raw.pgconn, select.poll()
         while True:
             while (unsent := pgconn.flush()) or pgconn.is_busy():
@@ -97,6 +111,8 @@ class Pipeline:
                 replies.append(reply)
             elif self._raw.closed:
                 raise psycopg.OperationalError("the connection is lost")
+            elif not is_pipelined:
+                return
 
     def _error(self, reply: PGresult) -> psycopg.Error:
         state = (reply.error_field(DiagnosticField.SQLSTATE) or b"").decode()

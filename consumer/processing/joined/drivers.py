@@ -15,11 +15,13 @@ import sqlalchemy
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from consumer.processing import timeouts
+from consumer.processing import pipeline, timeouts
 from consumer.processing.event_loop import is_on_loop, run_on_loop
 
 _T = TypeVar("_T")
 Row = tuple[Any, ...]
+
+timeouts.never_interrupt(pipeline.__file__)
 
 
 class Driver:
@@ -109,7 +111,11 @@ class Psycopg(Driver):
     """psycopg 3. The application's cursor class and row factory are bypassed."""
 
     def send(self, *statements: str) -> int:
-        return _last_row_count(psycopg.Cursor(self.native).execute("; ".join(statements), prepare=False))
+        script = "; ".join(statements)
+        if self.native.pgconn.transaction_status == TransactionStatus.IDLE:  # a cursor sends BEGIN with its options
+            return _last_row_count(psycopg.Cursor(self.native).execute(script, prepare=False))
+        # A cursor is slower, and discards the connection's prepared statements when it sees a rollback.
+        return pipeline.Pipeline(self.native).execute_script(script).ntuples
 
     def query(self, text: str) -> list[Row]:
         cursor = psycopg.Cursor(self.native, row_factory=tuple_row).execute(text, prepare=False)
