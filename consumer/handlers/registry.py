@@ -11,7 +11,7 @@ from consumer.handlers.options import Order, Retry
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.validation import (
-    check_database,
+    check_database_type,
     check_hook,
     check_method,
     check_name,
@@ -80,7 +80,7 @@ class Consumer:
         check_start(start, has_queues=self.has_queues)
         self.start = start
         self.retry = check_retry(self.name, retry) or Retry()
-        check_database(name, database, session_factory)
+        check_database_type(name, database, session_factory)
         self.database = database
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None

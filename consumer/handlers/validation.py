@@ -122,7 +122,7 @@ def is_database(value: object) -> bool:
     return any(is_instance(value, module, name) for module, name in _DATABASE_CLASSES)
 
 
-def check_database(consumer: str, database: object, session_factory: object) -> None:
+def check_database_type(consumer: str, database: object, session_factory: object) -> None:
     """Check only the type. `consumer.processing.joined` reads the value at start-up."""
     if database is None:
         return

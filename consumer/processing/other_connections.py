@@ -85,19 +85,27 @@ class OtherConnections:
             _EventKey(connection, "rollback", _on_rollback, connection).listen()
 
     def _committing(self, connection: Connection) -> None:
-        handler = _name(self._function), self._event_type
-        if handler in _reported or not _is_same_database(connection.engine, self._own):
+        if self._handler in _reported or not _is_same_database(connection.engine, self._own):
             return
-        _reported.add(handler)
         fix = (
-            "Open the connection in the handler, from the engine behind Consumer(database=…)"
+            "Use the engine behind Consumer(database=…), not a new engine or Flask app, and connect in the handler"
             if self._joined
             else "Pass the application's engine, sessionmaker or Flask-SQLAlchemy's db as Consumer(database=…)"
         )
+        self.report(fix)
+
+    @property
+    def _handler(self) -> tuple[str, str]:
+        return _name(self._function), self._event_type
+
+    def report(self, fix: str) -> None:
+        if self._handler in _reported:
+            return
+        _reported.add(self._handler)
         _log.warning(
             "handler %s of %r committed to the consumer's database on another connection. That write is outside the "
             "event's transaction, so a retry repeats it. %s",
-            *handler, fix, extra={"action": "separate_commit"},
+            *self._handler, fix, extra={"action": "separate_commit"},
         )  # fmt: skip
 
 
@@ -105,6 +113,12 @@ def is_in_handler() -> bool:
     """Return whether the calling code runs in a handler that has a transaction."""
     call = _current.get()
     return call is not None and call._is_running
+
+
+def report_separate_commit(fix: str) -> None:
+    """Warn, once per handler, that the calling code commits apart from the event."""
+    if call := _current.get():
+        call.report(fix)
 
 
 def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:

@@ -43,6 +43,14 @@ _SET_LOCAL = re.compile(
         (time\s+zone | session\s+authorization | [\w."]+)""",
     re.VERBOSE,
 )
+_SET_SESSION = re.compile(
+    r"""(?:re)?set\s+ (?!local\b | all\b | constraints\b | transaction(?!_timeout) | names\b | xml\b)
+        (?:session\s+(?!authorization))?+ (?!characteristics) (time\s+zone | session\s+authorization | [\w."]+)""",
+    re.VERBOSE,
+)
+_TEMPORARY_TABLE = re.compile(
+    r"create\s+(?:\w+\s+)?temp\w*\s+table\s+(?:if\s+not\s+exists\s+)?(\w+).*\bon\s+commit\s+drop\b", re.DOTALL
+)
 _SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
 _SET_CONFIG_NAME = re.compile(r"set_config\s*\(\s*'([\w.]+)'\s*[,:]")
 _SETTING_NAME = re.compile(r"[^\W\d][\w.]*")
@@ -69,6 +77,8 @@ class ParsedSql:
         argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
         calls: The functions that its queries call. `effect` assumes that they do not write.
         local_settings: The settings that it may change for the rest of the transaction.
+        session_settings: The settings that it may change for the rest of the session.
+        dropped_at_commit: The tables that it creates with ON COMMIT DROP.
     """
 
     summary: str
@@ -78,6 +88,8 @@ class ParsedSql:
     argument: str = ""
     calls: frozenset[str] = frozenset()
     local_settings: tuple[str, ...] = ()
+    session_settings: tuple[str, ...] = ()
+    dropped_at_commit: tuple[str, ...] = ()
 
 
 def text_of(query: Any, cursor: Any) -> str:
@@ -119,7 +131,10 @@ def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql
     flags = {word == "true" for word in re.findall(r"\b(true|false)\s*\)", text)}
     if names and flags | {value for value in values if isinstance(value, bool)} == {True}:
         return replace(parsed, local_settings=tuple(dict.fromkeys([*parsed.local_settings, *names])))
-    return replace(parsed, effect=max(parsed.effect, Effect.STATE))
+    lasting = (name for name in names if name not in parsed.local_settings)
+    return replace(
+        parsed, effect=max(parsed.effect, Effect.STATE), session_settings=(*parsed.session_settings, *lasting)
+    )
 
 
 def _parse(text: str) -> ParsedSql:
@@ -133,17 +148,23 @@ def _parse(text: str) -> ParsedSql:
         level = _ISOLATION.search(statements[0])
         control = found["verb"] or ("begin" if found["begin"] else "isolation")
         return ParsedSql(summary, Effect.NONE, control=control, argument=found["name"] or (level[0] if level else ""))
-    names = [" ".join(found[1].replace('"', "").split()) for found in map(_SET_LOCAL.match, statements) if found]
-    names += [name for name, is_local in _SET_CONFIG.findall(text) if is_local == "true"]
+    configured = [name for name, is_local in _SET_CONFIG.findall(text) if is_local == "true"]
     return ParsedSql(
         summary,
         max(map(_effect, statements), default=Effect.NONE),
         calls=frozenset(name for each in statements if _QUERY.match(each) for name in _CALL.findall(each)),
-        local_settings=tuple(_SETTING_NAMES.get(name, name) for name in names),
+        local_settings=(*_setting_names(_SET_LOCAL, statements), *configured),
+        session_settings=_setting_names(_SET_SESSION, statements),
+        dropped_at_commit=tuple(found[1] for found in map(_TEMPORARY_TABLE.match, statements) if found),
     )
 
 
 _parse_cached = lru_cache(maxsize=1024)(_parse)
+
+
+def _setting_names(pattern: re.Pattern[str], statements: list[str]) -> tuple[str, ...]:
+    names = (" ".join(found[1].replace('"', "").split()) for found in map(pattern.match, statements) if found)
+    return tuple(_SETTING_NAMES.get(name, name) for name in names)
 
 
 def _blank(found: re.Match[str]) -> str:

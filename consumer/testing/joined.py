@@ -59,7 +59,7 @@ class DatabaseTransactions(SessionTransactions):
     def commit(self, *_: object, **__: object) -> None:
         if (driver := self._driver) and self._loan:
             driver.call(driver.send, *self._loan.savepoints.closing, "RELEASE SAVEPOINT rehearsal")
-            if not driver.is_nested:
+            if not driver.is_in_test:
                 driver.call(driver.commit)
             kept = (event for event, work in self._recorded if not (work and (work.is_undone or work.root.is_open)))
             self.recorded.extend(kept)
@@ -68,7 +68,7 @@ class DatabaseTransactions(SessionTransactions):
 
     def rollback(self) -> None:
         try:
-            if (driver := self._driver) and driver.is_nested:
+            if (driver := self._driver) and driver.is_in_test:
                 driver.call(driver.send, "ROLLBACK TO SAVEPOINT rehearsal", "RELEASE SAVEPOINT rehearsal")
             elif driver and not driver.is_closed:
                 driver.call(driver.rollback)

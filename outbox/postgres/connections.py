@@ -6,11 +6,12 @@ import os
 import socket
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import psycopg
+from psycopg.adapt import PyFormat
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.hstore import register_hstore
 
@@ -149,8 +150,12 @@ def engine(
 
     @sqlalchemy.event.listens_for(created, "connect")
     def adapt_hstore(raw: psycopg.Connection[Any], _record: object) -> None:
-        if info := types.get("hstore"):
-            register_hstore(info, raw)
+        if (info := types.get("hstore")) is None:
+            return
+        register_hstore(info, raw)
+        for kind in (PyFormat.BINARY, PyFormat.TEXT):
+            with suppress(psycopg.ProgrammingError):  # the application's own dumper of dictionaries takes precedence
+                raw.adapters.register_dumper(dict, psycopg.adapters.get_dumper(dict, kind))
 
     return created
 

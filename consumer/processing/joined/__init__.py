@@ -1,6 +1,6 @@
 """Run handlers on the application's own connection, for ``Consumer(database=…)``.
 
-A function cannot tell that it runs in a handler, except that its commits become permanent together::
+A function runs as if it were called directly, but its commits become permanent together::
 
     take a connection from the application; BEGIN; insert the ledger row        `transactions`, `drivers`
     call the handler. Each checkout in its context gets a view of the connection:   `invocation`, `loan`, `connection`
@@ -13,5 +13,6 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 
 * `database`: the interface to the application's database. `adapters` implements it for each library.
 * `startup`: selects the adapter, and checks the database against the consumer's own connection.
+* `turns`: orders the transactions of a handler's tasks and threads.
 * `separate`: `separate_transaction`.
 """

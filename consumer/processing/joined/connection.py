@@ -25,7 +25,7 @@ _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 _WRITING_METHODS = ("callproc", "copy_from")
 
 
-class _Proxy:
+class Proxy:
     """Passes attributes to `_real`, and is an instance of its class, because libraries dispatch on that."""
 
     _real: Any
@@ -44,7 +44,7 @@ class _Proxy:
             setattr(self._real, name, value)
 
 
-class LentConnection(_Proxy):
+class LentConnection(Proxy):
     """One checkout's view, whose transactions are savepoints.
 
     Attributes:
@@ -155,17 +155,6 @@ class LentConnection(_Proxy):
 
     set_deferrable = set_read_only
 
-    def expose(self) -> Any:
-        """Return an async driver's own connection. Its statements cannot be observed, so this counts as a write."""
-        self.loan.check()
-        work = self.work or Work()
-        self.loan.savepoints.record(work, Effect.WRITE, "the driver connection was used")
-        if self.work is None and isinstance(self.loan.driver.native, psycopg.AsyncConnection) and not self.autocommit:
-            self.loan.unfinished[self] = work
-        elif self.work is None:  # asyncpg commits each statement outside a transaction
-            work.is_open, work.savepoint = False, None
-        return self.loan.driver.native
-
     # --- statements ---
 
     def intercept(self, statement: ParsedSql) -> bool:
@@ -193,18 +182,27 @@ class LentConnection(_Proxy):
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
         """The context of a statement that has at least `effect`."""
         loan = self.loan
+        is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
+        effect = Effect.WRITE if is_write else max(effect, statement.effect)
+        may_lock = effect is Effect.WRITE or (statement.effect is Effect.STATE and not statement.session_settings)
+        if may_lock and not loan.turns.take(self):
+            raise loan.fail(
+                f"a task's statement ({statement.summary}) timed out waiting for another task's transaction to end. "
+                "A handler's tasks write one transaction at a time: commit before waiting for another task"
+            )
         with loan.driver.lock:
             loan.check()
             work = loan.unfinished[self] = self.work or Work()
+            if statement.session_settings:
+                loan.isolate_settings(work, statement.session_settings)
             loan.settings.switch(work.settings)
             loan.savepoints.prepare(work)
-            is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
-            effect = Effect.WRITE if is_write else max(effect, statement.effect)
             try:
                 if refusal := self._refusal(statement):
                     loan.driver.send(refusal)
                 settings = loan.settings.read(statement.local_settings)
                 yield
+                work.root.dropped_at_commit += statement.dropped_at_commit
                 if settings:
                     work.settings = loan.settings.adopt(settings)
             except BaseException as error:
@@ -229,11 +227,11 @@ class LentConnection(_Proxy):
     def _abort(self, work: Work, error: BaseException) -> None:
         """Undo the work at once, because other views need the connection before this one rolls back."""
         loan = self.loan
-        if loan.driver.is_closed and isinstance(error, Exception):
-            loan.failure = loan.failure or error
+        loan.note_abort(error)
         self._is_aborted, self._lost_write = True, self._lost_write or work.first_write
         loan.undo(work, is_aborted=True)
         if work.parent is None:
+            loan.turns.end(self)
             loan.end_transaction(work)
         loan.unfinished[self] = Work(work.parent, work.name)
 
@@ -268,7 +266,7 @@ class LentConnection(_Proxy):
                 "transaction: open a new session in the block"
             )
         else:
-            self._end(self.loan.check_constraints)
+            self._end(self.loan.commit)
 
     def _rollback(self) -> None:
         if self.loan.is_closing and self.work and (write := self.work.first_write):
@@ -283,17 +281,19 @@ class LentConnection(_Proxy):
             finish(work.root)
         finally:
             del self.loan.unfinished[self]
+            self.loan.turns.end(self)
             self._is_explicit, self._is_aborted, self._lost_write = False, False, ""
             self.loan.end_transaction(work.root)
 
 
-class LentCursor(_Proxy):
-    """A cursor that reports its statements to its `LentConnection`. A rollback would close a named one."""
+class LentCursor(Proxy):
+    """A cursor that reports its statements to its `LentConnection`."""
 
     connection: LentConnection
     _effect: Effect
 
     def __init__(self, connection: LentConnection, real: Any, *, is_named: bool) -> None:
+        # A rollback would close a named cursor.
         vars(self).update(_real=real, connection=connection, _effect=Effect.STATE if is_named else Effect.NONE)
 
     def __getattr__(self, name: str) -> Any:
@@ -324,11 +324,16 @@ class LentCursor(_Proxy):
     @contextmanager
     def copy(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         with self.connection.executing(self._parse(query)), self._real.copy(query, *arguments, **options) as copy:
-            yield copy
+            self.connection.loan.is_copying = True
+            try:
+                yield copy
+            finally:
+                self.connection.loan.is_copying = False
 
     def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         with self.connection.executing(self._parse(query)):
-            yield from self._real.stream(query, *arguments, **options)
+            rows = list(self._real.stream(query, *arguments, **options))  # the caller's loop may need the connection
+        yield from rows
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
         return parse(text_of(query, self._real), parameters)

@@ -24,9 +24,10 @@ class Database(ABC):
 
     Attributes:
         is_async: Its connections work only on the process's event loop.
+        serves_async_handlers: It is synchronous, but keeps its statements off that loop.
     """
 
-    is_async = False
+    is_async = serves_async_handlers = False
 
     @abstractmethod
     def url(self) -> str:
@@ -70,7 +71,7 @@ class Scope(AbstractContextManager[None]):
         """Return the handler's second argument."""
 
     def commit_session(self) -> None:
-        """Commit `session`, if it is in a transaction."""
+        """Commit `session` if it is a Session in a transaction. Django commits by itself."""
 
     @abstractmethod
     def separate(self) -> AbstractContextManager[object]:

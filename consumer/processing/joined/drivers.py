@@ -34,11 +34,11 @@ class Driver:
 
     Attributes:
         is_reused: The connection was used before, so an error on it does not prove an outage.
-        is_nested: A test's transaction was already open.
+        is_in_test: A test's transaction was already open.
         lock: Held for each operation of the application, because its tasks and threads share the connection.
     """
 
-    is_async = is_reused = is_nested = False
+    is_async = is_reused = is_in_test = False
     is_postgresql = True
 
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:

@@ -2,7 +2,8 @@
 
 Applications keep work for a hook in attributes of a Session or connection, and the hook usually removes what it has
 done. Deferred hooks remove nothing while the handler runs, so the work accumulates. Each hook therefore gets what the
-previous hook left, plus the changes between their two commits. Objects other than containers are not copied.
+previous hook left, plus the changes between their two commits. Other objects than containers are shared, so every hook
+sees their final state.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from consumer.processing.event_loop import run_in_this_thread, run_on_loop
 from consumer.processing.invocation import execute
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
-from consumer.processing.joined.loan import Hook, Loan, is_separate
+from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
 from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from outbox.envelope import Envelope
@@ -79,6 +79,7 @@ class JoinedInvocation:
     def _in_scope(self, argument: object, event_type: str) -> object:
         handler, scope = self._handler, self._scope
         current_scope.set(scope)
+        current_loan.set(self.loan)
         others = self._engine and OtherConnections(
             handler.function, event_type, self._engine, _is_expected, joined=True
         )

@@ -10,19 +10,22 @@ from typing import NoReturn
 
 from consumer.ledger.catalog import Catalog
 from consumer.ledger.statements import with_literals
-from consumer.processing import timeouts
+from consumer.processing import errors, timeouts
 from consumer.processing.event_loop import is_on_loop
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
 from consumer.processing.joined.savepoints import Savepoints, Work
+from consumer.processing.joined.turns import Turns
 from consumer.processing.sql_text import Effect
-from outbox.errors import HandlerMisuse
+from outbox.errors import DatabaseUnavailable, HandlerMisuse
 
 timeouts.never_interrupt(os.path.dirname(__file__))
 
 _ISOLATION_LEVELS = ("serializable", "repeatable read")  # strictest first
+_SERIALIZATION_FAILURE = "40001"
 _SEPARATE = "To commit work whatever happens to the event, put it in `with separate_transaction():`"
 
+current_loan: ContextVar[Loan | None] = ContextVar("current_loan", default=None)
 #: Whether the current code is inside `separate_transaction`.
 is_separate: ContextVar[bool] = ContextVar("is_separate", default=False)
 
@@ -49,18 +52,23 @@ class Loan:
         self.driver, self.catalog = driver, catalog
         self.settings = LocalSettings(self._setting, self._send)
         self.savepoints = Savepoints(self._send, self.settings)
+        self.turns = Turns(driver, self.check)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
         self.failure: Exception | None = None
-        self.is_closing = self.has_ended = False
+        self.is_closing = self.has_ended = self.is_copying = False
         self._isolation: str | None = None
 
     def check(self) -> None:
         """Raise unless the application may execute a statement."""
         if self.has_ended:
             raise HandlerMisuse("a connection from a handler was used after that handler had ended; open a new one")
+        if (caller := current_loan.get()) not in (None, self) and not caller.has_ended:
+            raise caller.fail("the handler used a session or connection of another running handler; open a new one")
         if self.failure:
             raise self.failure
+        if self.is_copying:
+            raise self.fail("the handler used another session during a COPY, but all share one connection")
         timeouts.raise_if_expired()
 
     def fail(self, message: str) -> HandlerMisuse:
@@ -68,6 +76,14 @@ class Loan:
         error = HandlerMisuse(message)
         self.failure = self.failure or error
         return error
+
+    def note_abort(self, error: BaseException) -> None:
+        """Fail the event if rolling back to a savepoint cannot resolve a statement's error."""
+        if self.driver.is_closed and isinstance(error, Exception):
+            self.failure = self.failure or error
+        elif errors.sqlstate(error) == _SERIALIZATION_FAILURE:  # the snapshot stays, so a retry loop would never end
+            message = "the handler caught a serialization failure, which only a new transaction can resolve"
+            self.failure = self.failure or DatabaseUnavailable(message)
 
     def fail_uncommitted(self, write: str) -> None:
         self.fail(
@@ -84,8 +100,11 @@ class Loan:
                 f"first before using the second. {_SEPARATE}"
             )
 
-    def check_constraints(self, transaction: Work) -> None:
-        """Raise the error of a deferred constraint, as COMMIT would, after rolling back `transaction`."""
+    def commit(self, transaction: Work) -> None:
+        """Drop its temporary tables. Raise the error of a deferred constraint, after rolling back `transaction`."""
+        if transaction.dropped_at_commit:
+            self._send(*(f"DROP TABLE IF EXISTS pg_temp.{name} CASCADE" for name in transaction.dropped_at_commit))
+            self.savepoints.cover(transaction)
         if transaction.effect is not Effect.WRITE or not self.catalog.constraint_check:
             return
         self.settings.switch(transaction.settings)  # for constraint triggers
@@ -102,10 +121,28 @@ class Loan:
             self.undo(transaction, is_aborted=True)
             raise
 
+    def prepare_for_driver(self) -> None:
+        """Create the savepoint for statements that bypass the views, and cannot wait for one."""
+        with self.driver.lock:
+            self.check()
+            self.savepoints.renew()
+
     def end_transaction(self, transaction: Work) -> None:
         transaction.is_open, transaction.savepoint = False, None
         if self.failure is None:
             self.settings.switch({})
+
+    def isolate_settings(self, work: Work, names: tuple[str, ...]) -> None:
+        """Before `work` changes session settings, give the other open transactions the old values as local ones."""
+        for level in work.levels:
+            level.settings = {name: value for name, value in level.settings.items() if name not in names}
+        if others := [each for each in self.unfinished.values() if each.root is not work.root]:
+            self.settings.switch(work.settings)
+            before = {
+                name: value for name, value in self.settings.read(names).items() if value is not None or "." in name
+            }
+            for level in (level for other in others for level in other.levels):
+                level.settings = {**before, **level.settings}
 
     def keep_settings(self) -> None:
         """Let the locks and settings so far outlast the commit or rollback of their transactions."""
@@ -114,7 +151,8 @@ class Loan:
             self.savepoints.cover(finished := Work())  # so that later rollbacks use a later savepoint
             finished.is_open = False
         for work in self.unfinished.values():
-            work.forget_settings()
+            for level in work.levels:
+                level.settings = {}
             if not work.first_write:
                 work.savepoint = None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from consumer.ledger.statements import with_literals
 
@@ -10,17 +11,23 @@ from consumer.ledger.statements import with_literals
 Values = Mapping[str, str | None]
 
 
+class Applied(NamedTuple):
+    """The local settings on the server, and the values that they hide."""
+
+    current: Values
+    hidden: Values
+
+
 class LocalSettings:
     """Gives the connection the local settings of one transaction at a time.
 
     Attributes:
-        applied: The local settings on the server, and the values that they hide. It is replaced instead of changed,
-            so that a savepoint can keep it for a rollback.
+        applied: It is replaced instead of changed, so that a savepoint can keep it for a rollback.
     """
 
     def __init__(self, read: Callable[[str], str | None], send: Callable[..., None]) -> None:
         self._read, self._send = read, send
-        self.applied: tuple[Values, Values] = ({}, {})
+        self.applied = Applied({}, {})
 
     def switch(self, wanted: Values) -> None:
         """Replace the applied settings."""
@@ -30,7 +37,7 @@ class LocalSettings:
             # In reverse, because a role that was set last may lack the privilege to restore the others.
             changes = [*reversed(list(hidden.items())), *wanted.items()]
             self._send(*(with_literals("SELECT set_config(%s, %s, true)", change) for change in changes))
-            self.applied = wanted, to_hide
+            self.applied = Applied(wanted, to_hide)
 
     def read(self, names: Iterable[str]) -> Values:
         return {name: self._read(name) for name in names}
@@ -39,10 +46,11 @@ class LocalSettings:
         """Note the changes of a statement since `read` returned `before`. Return its transaction's settings."""
         current, hidden = self.applied
         if changed := {name: value for name, value in self.read(before).items() if value != before[name]}:
-            self.applied = {**current, **changed}, {**hidden, **{n: before[n] for n in changed if n not in hidden}}
-        return self.applied[0]
+            newly_hidden = {name: before[name] for name in changed if name not in hidden}
+            self.applied = Applied({**current, **changed}, {**hidden, **newly_hidden})
+        return self.applied.current
 
     def keep(self, wanted: Values) -> None:
         """Apply settings to all transactions until the event ends."""
         self.switch(wanted)
-        self.applied = ({}, {})
+        self.applied = Applied({}, {})

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from consumer.processing.joined.local_settings import LocalSettings, Values
+from consumer.processing.joined.local_settings import Applied, LocalSettings, Values
 from consumer.processing.sql_text import Effect
 
 FIRST_SAVEPOINT = "SAVEPOINT consumer_0"
@@ -27,6 +27,7 @@ class Work:
         summary: The statement that first had that effect.
         savepoint: Rolling back to it undoes this work. None if there is nothing to undo.
         settings: The local settings that apply to its statements.
+        dropped_at_commit: For a transaction, its temporary tables that must not outlive it.
         is_open: For a transaction, whether it has yet to end.
     """
 
@@ -36,6 +37,7 @@ class Work:
         self.effect, self.summary = Effect.NONE, ""
         self.savepoint: _Savepoint | None = None
         self.settings: Values = parent.settings if parent else {}
+        self.dropped_at_commit: tuple[str, ...] = ()
         self.is_open, self.was_rolled_back = True, False
 
     @property
@@ -47,10 +49,10 @@ class Work:
         """The first write of this work or of the work that encloses it, or an empty string."""
         return (self.parent.first_write if self.parent else "") or (self.summary if self.effect is Effect.WRITE else "")
 
-    def forget_settings(self) -> None:
-        self.settings = {}
-        if self.parent:
-            self.parent.forget_settings()
+    @property
+    def levels(self) -> list[Work]:
+        """This work and the work that encloses it."""
+        return [self, *(self.parent.levels if self.parent else ())]
 
     def add(self, effect: Effect, summary: str) -> None:
         if effect > self.effect:
@@ -62,9 +64,13 @@ class _Savepoint:
     """A savepoint on the server. Any work can use it as long as it `covers` nothing."""
 
     name: str
-    settings: tuple[Values, Values]  # see `LocalSettings.applied`
+    settings: Applied
     owner: Work | None = None
     covers: set[Work] = field(default_factory=set)
+
+    def is_needed(self, ending: Work | None) -> bool:
+        """Whether any work other than `ending` can still roll back to it."""
+        return self.owner is not None and self.owner is not ending and self.owner.savepoint is self
 
     def conflict_with(self, work: Work) -> Work | None:
         """Return work of another transaction that a rollback must not undo."""
@@ -101,7 +107,7 @@ class Savepoints:
                 self._send(*statements)
             return
         kept = len(stack)
-        while kept and ((owner := stack[kept - 1].owner) in (None, ending) or owner.savepoint is not stack[kept - 1]):
+        while kept and not stack[kept - 1].is_needed(ending):
             kept -= 1
         statements += [f"RELEASE SAVEPOINT {each.name}" for each in stack[kept : kept + 1]]
         added = _Savepoint(f"consumer_{kept}", self._settings.applied)

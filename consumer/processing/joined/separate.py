@@ -26,7 +26,8 @@ def separate_transaction() -> Iterator[None]:
     scope = database.active_scope()
     if scope is None and other_connections.is_in_handler():
         raise HandlerMisuse("separate_transaction() requires Consumer(database=…)")
-    if scope is None or is_separate.get():
+    # A test's transaction and SQLite have no second connection that could commit meanwhile, and be cleaned up.
+    if scope is None or is_separate.get() or scope.loan.driver.is_in_test or not scope.loan.driver.is_postgresql:
         yield
         return
     started, token = time.monotonic(), is_separate.set(True)

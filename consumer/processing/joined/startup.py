@@ -58,12 +58,17 @@ def disconnect_before_fork(consumers: Iterable[Consumer]) -> None:
 
 def check_handlers(consumer: Consumer, database: Database) -> None:
     """Raise SettingsError unless the handlers can use the database."""
-    functions = [each.function for each in consumer.transactional_functions if not each.asynchronous]
-    if database.is_async and functions:
-        blocking = [getattr(function, "__qualname__", repr(function)) for function in functions]
-        raise SettingsError(
-            f"consumer {consumer.name}: its database is async, so {', '.join(blocking)} must be `async def`"
-        )
+    unfit = [each.function for each in consumer.transactional_functions if each.asynchronous != database.is_async]
+    if not unfit or database.serves_async_handlers:
+        return
+    names = ", ".join(getattr(function, "__qualname__", repr(function)) for function in unfit)
+    if database.is_async:
+        raise SettingsError(f"consumer {consumer.name}: its database is async, so {names} must be `async def`")
+    # A statement that waits for another handler's lock would block the shared loop, and with it that handler.
+    raise SettingsError(
+        f"consumer {consumer.name}: its database is synchronous, so {names} must be a plain `def`, which can call "
+        "async code with asyncio.run()"
+    )
 
 
 def check_database(name: str, theirs: Connection, ours: Connection, schema: str) -> None:
@@ -80,7 +85,7 @@ def check_database(name: str, theirs: Connection, ours: Connection, schema: str)
         raise SettingsError(
             f"consumer {name}: its database is {application.address}, but DATABASE_URL is {before.address}, and the "
             "ledger must be where handlers write. Unset DATABASE_URL, or set it to the application's database and run "
-            "`consumer migrate`"
+            "`consumer migrate`. In tests, bind the application to the outbox_engine fixture"
         )
     if missing := missing_privileges(theirs, schema, HANDLING):
         role = sql.Identifier(application.role).as_string(None)

@@ -2,8 +2,8 @@
 
 One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
 
-The barrier runs on the consumer's own connection: one flush covers the whole server. It ends every group, because it
-also proves that both connections still reach the same server.
+The barrier runs on the consumer's own connection: one flush covers the whole server. It also follows durable commits,
+because it proves that both connections still reach the same server.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class JoinedTransactions:
         driver = self._driver
         if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
             raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
-        if driver.is_nested or not driver.is_postgresql:
+        if driver.is_in_test or not driver.is_postgresql:
             raise SettingsError(
                 "database: a worker needs PostgreSQL connections of its own, outside a test's transaction; bind "
                 "sessions to the engine, and in Django use TransactionTestCase"
@@ -144,7 +144,7 @@ class JoinedTransactions:
         statements = invocation.loan.savepoints.closing if invocation else []
         statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
         chains = self._can_chain and following is not None and _has_handler(following)
-        # Only after a handler: the rerun that resolves an error in these statements must not send them again.
+        # If these fail, this unit runs again as a duplicate, which must not fail in the same way.
         opening = self._opening(following) if chains and following and invocation else []
         statements += ["COMMIT AND CHAIN", *opening] if chains else []
         try:

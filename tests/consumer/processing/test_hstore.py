@@ -1,5 +1,8 @@
 """HSTORE values are dictionaries on every connection of the consumer's engine."""
 
+import psycopg
+from psycopg.adapt import AdaptersMap
+from psycopg.types.json import JsonbDumper
 from sqlalchemy import literal, select, text
 from sqlalchemy.dialects.postgresql import HSTORE
 
@@ -35,3 +38,12 @@ def test_extension_may_be_created_after_the_first_connection(bank):
     engine.dispose()
     with engine.connect() as connection:
         assert connection.scalar(ROUND_TRIP) == FLAGS
+
+
+def test_applications_dumper_of_dictionaries_is_kept(bank, monkeypatch):
+    bank.connection.execute("CREATE EXTENSION hstore")
+    adapters = AdaptersMap(psycopg.adapters)
+    adapters.register_dumper(dict, JsonbDumper)
+    monkeypatch.setattr(psycopg, "adapters", adapters)
+    with bank.engine().connect() as connection:
+        assert connection.exec_driver_sql("SELECT pg_typeof(%s)::text", (FLAGS,)).scalar() == "jsonb"

@@ -2,6 +2,7 @@
 
 * `sqlalchemy_engine`: engines and session factories. `sqlalchemy_pool` diverts their checkouts, and
   `sqlalchemy_sessions` follows their Sessions.
+* `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.
 * `django_alias`: an entry of Django's ``DATABASES``.
 """

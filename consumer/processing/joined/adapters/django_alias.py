@@ -15,6 +15,7 @@ import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.conninfo import make_conninfo
 
@@ -26,7 +27,8 @@ from consumer.processing.joined.connection import LentConnection, LentCursor
 from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.joined.hook_state import AttributeHistory
-from consumer.processing.joined.loan import Hook, Loan
+from consumer.processing.joined.loan import Hook, Loan, is_separate
+from consumer.processing.other_connections import report_separate_commit
 from consumer.processing.sql_text import Effect, parse
 from outbox.errors import HandlerMisuse, SettingsError
 
@@ -34,6 +36,8 @@ _LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conn
 
 
 class DjangoDatabase(Database):
+    serves_async_handlers = True
+
     def __init__(self, alias: str) -> None:
         self._alias = alias
         try:
@@ -67,7 +71,7 @@ class DjangoDatabase(Database):
                     wrapper.close()
 
         driver = self._driver_class(real, release)
-        driver.is_reused, driver.is_nested = is_reused, wrapper.in_atomic_block
+        driver.is_reused, driver.is_in_test = is_reused, wrapper.in_atomic_block
         if switches_mode:
             try:
                 real.autocommit = False
@@ -101,7 +105,7 @@ class _DjangoScope(Scope):
         replaced = {
             "connection": self._view, "autocommit": self._view.autocommit, "in_atomic_block": False,
             "needs_rollback": False, "savepoint_ids": [], "atomic_blocks": [], "run_on_commit": [],
-            "run_commit_hooks_on_set_autocommit_on": False, "close": self._close, "connect": self._close,
+            "run_commit_hooks_on_set_autocommit_on": False, "close": self._close, "connect": self._connect,
             "create_cursor": partial(self._create_cursor, wrapper.create_cursor),
             "on_commit": partial(self._on_commit, wrapper.on_commit),
             "run_and_clear_commit_hooks": self._defer_commit_hooks,
@@ -147,6 +151,11 @@ class _DjangoScope(Scope):
         """Replaces ``close()``, which worker code reaches through ``close_old_connections()``."""
         self._view.rollback()
         self.session.run_on_commit, self.session.needs_rollback = [], self.session.in_atomic_block
+
+    def _connect(self) -> None:
+        """Replaces ``connect()``. django-tenants sets the connection to None after closing it."""
+        self._close()
+        self.session.connection = self._view
 
     def _create_cursor(self, create: Callable[..., Any], name: str | None = None) -> Any:
         cursor = create(name)  # on psycopg 3, Django creates named cursors without the connection's method
@@ -200,10 +209,32 @@ def _limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: b
     if not parse(str(sql)).summary.startswith(("select", "insert", "update", "delete", "merge", "with", "lock")):
         return execute(sql, params, many, context)  # it may be unable to run in a transaction
     with transaction.atomic(wrapper.alias, savepoint=False):
-        if parse(str(sql)).effect > Effect.NONE:
-            with wrapper.connection.cursor() as cursor:
-                cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
+        with wrapper.connection.cursor() as cursor:
+            cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
         return execute(sql, params, many, context)
+
+
+def _report_other_thread(connection: Any, **_: object) -> None:
+    """Watch a new connection. It may outlive this handler in a thread pool, and serve later ones."""
+    if _warn_of_separate_write not in connection.execute_wrappers and _is_bypassing(connection):
+        connection.execute_wrappers.insert(0, _warn_of_separate_write)
+
+
+def _warn_of_separate_write(execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+    wrapper = arguments[-1]["connection"]
+    if _is_bypassing(wrapper) and parse(str(sql)).effect is Effect.WRITE:
+        report_separate_commit("Use Django's ORM in the handler's thread, or through async_to_sync and sync_to_async")
+    return execute(sql, *arguments)
+
+
+def _is_bypassing(wrapper: Any) -> bool:
+    """Whether a handler's context has reached a thread with its own connection to the consumer's alias."""
+    scope = database.active_scope()
+    is_other = isinstance(scope, _DjangoScope) and scope.session is not wrapper and scope.session.alias == wrapper.alias
+    return is_other and not is_separate.get()
+
+
+connection_created.connect(_report_other_thread)
 
 
 def _is_extension_state(name: str) -> bool:

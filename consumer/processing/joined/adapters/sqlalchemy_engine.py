@@ -29,7 +29,7 @@ class EngineDatabase(Database):
     """The engine behind `target`, the application's object, or else `bind`."""
 
     def __init__(self, target: Any, bind: Engine | None = None) -> None:
-        self.scoped = target if hasattr(target, "registry") else None
+        self.scoped: Any = target if hasattr(target, "registry") else None
         maker = target.session_factory if self.scoped else target
         self.maker = maker if hasattr(maker, "kw") else None
         self._bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
@@ -71,7 +71,7 @@ class EngineDatabase(Database):
 
         driver = self._driver_class(pooled.dbapi_connection, release)
         driver.is_reused = pooled._connection_record.starttime < started
-        driver.is_nested = connection is self.test_connection
+        driver.is_in_test = connection is self.test_connection
         is_autocommit = getattr(pooled.dbapi_connection, "autocommit", False) is True
         # SQLAlchemy applies an execution option to each view by itself.
         self._checked_out[driver] = (
@@ -80,7 +80,7 @@ class EngineDatabase(Database):
         )
         if is_autocommit:
             connection.execution_options(isolation_level=connection.default_isolation_level or "READ COMMITTED")
-        if driver.is_nested and not connection.in_transaction():
+        if driver.is_in_test and not connection.in_transaction():
             connection.begin()  # otherwise a Session would commit it
         return driver
 
@@ -182,8 +182,15 @@ class _EngineScope(Scope):
         if self.session.in_transaction():
             self.session.commit()
 
-    def separate(self) -> AbstractContextManager[object]:
-        return self.owner.own_scoped_session(close=False)
+    @contextmanager
+    def separate(self) -> Iterator[None]:
+        scoped = self.owner.scoped
+        with self.owner.own_scoped_session(close=False):
+            yield
+            # Return its connection, unless `__exit__` has to report its work, or that would need an await.
+            tracked = self.sessions.get(scoped()) if scoped and not self.owner.is_async else None
+            if tracked and not (has_unflushed_work(scoped()) or any(each.is_active for each in self.separate_writes)):
+                tracked.release()
 
     def close(self, *, committed: bool) -> None:
         for session, tracked in self.sessions.items():
@@ -273,7 +280,7 @@ def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
         return
     connection, parsed = context.root_connection, parse(statement)
     is_separate_connection = scope.uses(connection.engine.pool) and not isinstance(connection.connection, PooledView)
-    if is_separate_connection and parsed.effect > Effect.NONE and scope.loan.driver.is_postgresql:
+    if is_separate_connection and not parsed.control and scope.loan.driver.is_postgresql:
         cursor = connection.connection.cursor()
         cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
         cursor.close()

@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import Pool
+from sqlalchemy import Pool, PoolResetState
 
+from consumer.processing.errors import sqlstate
 from consumer.processing.event_loop import is_on_loop
+from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.drivers import in_greenlet
 from consumer.processing.joined.loan import Loan
+
+_IN_TRANSACTION = "25001"
+#: What a ``reset`` listener's DISCARD ALL does to later sessions. That statement cannot run in a transaction.
+_DISCARD_ALL = ("SET SESSION AUTHORIZATION DEFAULT", "RESET ALL", "DISCARD TEMP")
 
 
 class DivertedPool:
@@ -24,7 +30,8 @@ class DivertedPool:
     def __init__(self, pool: Pool, lend: Callable[[Pool], PooledView | None], *, needs_loop_pool: bool) -> None:
         self._pool, self._lend = pool, lend
         self._connect, self._recreate = pool.connect, pool.recreate
-        self._loop_pool = pool.recreate() if needs_loop_pool else None
+        self._needs_loop_pool = needs_loop_pool
+        self._loop_pool: Pool | None = None
         vars(pool).update(connect=self.connect, recreate=self.recreate)
 
     @staticmethod
@@ -34,11 +41,14 @@ class DivertedPool:
     def connect(self) -> Any:
         if view := self._lend(self._pool):
             return view
-        return self._loop_pool.connect() if self._loop_pool and is_on_loop() else self._connect()
+        if not (self._needs_loop_pool and is_on_loop()):
+            return self._connect()
+        self._loop_pool = self._loop_pool or self._recreate()  # at first use, to copy listeners that were added late
+        return self._loop_pool.connect()
 
     def recreate(self) -> Pool:
         pool = self._recreate()
-        DivertedPool(pool, self._lend, needs_loop_pool=False)._loop_pool = self._loop_pool
+        DivertedPool(pool, self._lend, needs_loop_pool=self._needs_loop_pool)._loop_pool = self._loop_pool
         return pool
 
     def close_loop_pool(self) -> None:
@@ -61,10 +71,8 @@ class Checkouts:
     def check_out(self) -> PooledView:
         loan = self._loan
         view = PooledView(self, LentConnection(loan, autocommit=self._autocommit))
-        if loan.driver.is_async:  # `driver_connection` cannot wait for the server
-            with loan.driver.lock:
-                loan.check()
-                loan.savepoints.renew()
+        if loan.driver.is_async:
+            loan.prepare_for_driver()
         self._open.add(view)
         self._listeners.checkout(view.dbapi_connection, self.real._connection_record, view)
         return view
@@ -80,8 +88,20 @@ class Checkouts:
             if self._loan.has_ended or self._loan.failure:
                 self._listeners.checkin(None, self.real._connection_record)  # as for an invalidated connection
             else:
+                self._reset(connection)
                 self._listeners.checkin(connection, self.real._connection_record)
                 connection.commit()
+
+    def _reset(self, connection: LentConnection) -> None:
+        state = PoolResetState(transaction_was_reset=True, terminate_only=False, asyncio_safe=True)
+        try:
+            self._listeners.reset(connection, self.real._connection_record, state)
+        except Exception as error:
+            if sqlstate(error) != _IN_TRANSACTION:
+                raise
+            connection.rollback()
+            for statement in _DISCARD_ALL:
+                connection.execute(statement)
 
 
 class PooledView:
@@ -99,7 +119,7 @@ class PooledView:
     @property
     def driver_connection(self) -> Any:
         connection = self.dbapi_connection
-        return connection.expose() if connection.loan.driver.is_async else connection
+        return driver_connection(connection) if connection.loan.driver.is_async else connection
 
     def close(self) -> None:
         self._checkouts.check_in(self)

@@ -60,8 +60,12 @@ def test_durable_block_records_an_event(bank):
 
 
 def test_closing_the_connection_does_not_leave_the_transaction(bank):
+    def forget():  # as django-tenants does after migrating a new schema
+        connection.close()
+        connection.connection = None
+
     def work():
-        for n, close in enumerate((close_old_connections, connection.close, connections.close_all, connection.connect)):
+        for n, close in enumerate((close_old_connections, forget, connections.close_all, connection.connect)):
             close()
             create(n)
 
@@ -128,6 +132,19 @@ def test_separate_transaction(bank, monkeypatch):
     assert (customers(bank), bank.failures) == (["audit"], [("HandlerMisuse", 1)])
 
 
+@pytest.mark.parametrize(("call", "warnings"), [(sync_to_async, []), (None, ["separate_commit"])])
+def test_write_in_a_thread_with_its_own_connection_is_reported(bank, caplog, call, warnings):
+    def service():
+        create("a")
+        connection.close()
+
+    async def work(event):
+        await (call(service)() if call else asyncio.to_thread(service))
+
+    assert run(bank, new_consumer(), work) == ["applied"]
+    assert [record.action for record in caplog.records] == warnings
+
+
 def test_async_orm(bank):
     threads = []
 
@@ -160,7 +177,7 @@ def test_rehearsal_inside_a_test_cases_transaction(bank):
 
     @consumer.on("e")
     def work(event):
-        with transaction.atomic(durable=True):
+        with separate_transaction(), transaction.atomic(durable=True):
             create(event.key)
             record(connection, Event(topic="out", type=event.key, payload={}))
             transaction.on_commit(lambda: mails.append(event.key))

@@ -1,5 +1,7 @@
 """`Rehearsal` on the consumer's database."""
 
+from contextlib import nullcontext
+
 import pytest
 import sqlalchemy
 from sqlalchemy import event, select
@@ -7,7 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from consumer import Consumer, Retry
+from consumer import Consumer, Retry, separate_transaction
 from consumer.processing.event_loop import run_on_loop
 from consumer.testing import Rehearsal
 from outbox import Event, record, record_async
@@ -16,7 +18,7 @@ from tests.support.bank import Base, Note, Wallet
 EVENTS = [Event(topic="bank", type="e", key=key, payload={}) for key in ("good", "bad")]
 
 
-def shop(factory, mails):
+def shop(factory, mails, can_commit_separately=False):
     """Return a consumer whose handler uses its own sessions, and fails for one event."""
     consumer = Consumer("bank", topics=["bank"], database=factory, retry=Retry(attempts=2))
 
@@ -27,7 +29,7 @@ def shop(factory, mails):
             session.add(Wallet(id=1, balance=0))
             with pytest.raises(IntegrityError):
                 session.commit()
-        with factory.begin() as session:
+        with nullcontext() if can_commit_separately else separate_transaction(), factory.begin() as session:
             session.add(Note(body=envelope.key))
             record(session, Event(topic="out", type=envelope.key, payload={}))
             event.listen(session, "after_commit", lambda _: mails.append(envelope.key))
@@ -39,7 +41,7 @@ def shop(factory, mails):
 @pytest.mark.parametrize("database", ["postgresql+psycopg2", "sqlite://"])
 def test_own_sessions(bank, database):
     factory, mails = sessionmaker(), []
-    rehearsal = Rehearsal(shop(factory, mails))
+    rehearsal = Rehearsal(shop(factory, mails, can_commit_separately=database != "sqlite://"))
     is_sqlite = database == "sqlite://"
     engine = sqlalchemy.create_engine(database if is_sqlite else sqlalchemy.make_url(bank.url).set(drivername=database))
     bank.callback(engine.dispose)

@@ -307,17 +307,29 @@ def test_engine_is_shared_with_another_event_loop(async_app, bank):
     assert bank.notes == ["request", "handler"] * 2
 
 
-def test_async_handler_with_a_sync_engine(sync_app, bank):
+def test_async_code_with_a_sync_engine(sync_app, bank):
+    async def service():
+        sync_app.add_note("a")
+        await asyncio.gather(*(asyncio.to_thread(sync_app.add_note, body) for body in "bc"))
+
+    def work(event):
+        asyncio.run(service())
+
+    assert sync_app.run(and_fail(work), work) == ["retry", "applied"]
+    assert sorted(bank.notes) == ["a", "b", "c"]
+
+
+def test_async_psycopg_connection_commits_only_its_own_work(bank):
+    app = Application(bank, "psycopg_async")
+
     async def work(event):
-        await asyncio.gather(*(asyncio.to_thread(sync_app.add_note, body) for body in "ab"))
+        async with app.async_engine.connect() as connection:
+            raw = (await connection.get_raw_connection()).driver_connection
+            for body, end in (("a", raw.commit), ("undone", raw.rollback), ("b", raw.commit)):
+                async with raw.cursor().copy("COPY notes (body) FROM STDIN") as rows:
+                    await rows.write_row([body])
+                await end()
         assert event.payload
 
-    async def sleep(event):
-        await asyncio.to_thread(sync_app.Session().execute, text("SELECT pg_sleep(600)"))
-
-    consumer = sync_app.consumer()
-    consumer.on("work")(work)
-    consumer.on("sleep", timeout_seconds=0.2)(sleep)
-    deliveries = [delivery("work", 0), delivery("sleep"), delivery("work", 1)]
-    assert processor(bank, consumer).process(deliveries) == ["retry", "retry", "applied"]
-    assert (sorted(bank.notes), bank.failures) == (["a", "b"], [("AssertionError", 1), ("HandlerTimeout", 1)])
+    assert run(bank, app.consumer(), work, work) == ["retry", "applied"]
+    assert bank.notes == ["a", "b"]

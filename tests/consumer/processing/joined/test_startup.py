@@ -105,6 +105,17 @@ def test_sync_handler_with_an_async_database(async_app, bank):
         start(bank, consumer)
 
 
+def test_async_handler_with_a_sync_database(sync_app, bank):
+    consumer = sync_app.consumer()
+
+    @consumer.on("e")
+    async def blocking(event):
+        pass
+
+    with pytest.raises(SettingsError, match="blocking must be a plain `def`"):
+        start(bank, consumer)
+
+
 def test_another_database(app, bank, empty_database_url):
     with pytest.raises(SettingsError, match="DATABASE_URL") as raised:
         start(bank, noting(Application(bank, app.driver, empty_database_url)))

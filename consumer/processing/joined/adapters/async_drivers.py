@@ -1,0 +1,55 @@
+"""An async driver's own connection, which applications use for COPY.
+
+Its statements cannot be observed, so taking it counts as a write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import psycopg
+import sqlalchemy
+
+from consumer.processing.joined.connection import LentConnection, Proxy
+from consumer.processing.joined.savepoints import Work
+from consumer.processing.sql_text import Effect
+
+
+def driver_connection(view: LentConnection) -> Any:
+    loan, native = view.loan, view.loan.driver.native
+    loan.check()
+    is_psycopg = isinstance(native, psycopg.AsyncConnection)
+    work = view.work or Work()
+    loan.savepoints.record(work, Effect.WRITE, "the driver connection was used")
+    if view.work or (is_psycopg and not view.autocommit):
+        loan.unfinished[view] = work
+    else:  # asyncpg commits each statement outside a transaction
+        work.is_open, work.savepoint = False, None
+    return _AsyncPsycopg(view) if is_psycopg else native
+
+
+class _AsyncPsycopg(Proxy):
+    """Ends the view's transaction instead of the event's."""
+
+    _view: LentConnection
+
+    def __init__(self, view: LentConnection) -> None:
+        vars(self).update(_real=view.loan.driver.native, _view=view)
+
+    def cursor(self, *arguments: Any, **options: Any) -> Any:
+        driver_connection(self._view)  # begins a transaction after a commit
+        return self._real.cursor(*arguments, **options)
+
+    async def execute(self, *arguments: Any, **options: Any) -> Any:
+        return await self.cursor().execute(*arguments, **options)
+
+    async def commit(self) -> None:
+        await sqlalchemy.util.greenlet_spawn(self._end, self._view.commit)
+
+    async def rollback(self) -> None:
+        await sqlalchemy.util.greenlet_spawn(self._end, self._view.rollback)
+
+    def _end(self, end: Callable[[], None]) -> None:
+        end()
+        self._view.loan.prepare_for_driver()
