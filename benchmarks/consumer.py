@@ -34,7 +34,7 @@ from outbox.cli.commands import tune_gc
 from outbox.envelope import decode
 from outbox.postgres import schema
 
-_CREDIT = text("UPDATE wallet SET balance = balance + :amount WHERE id = :id")
+CREDIT = text("UPDATE wallet SET balance = balance + :amount WHERE id = :id")
 _CREDIT_RAW = "UPDATE wallet SET balance = balance + %s WHERE id = %s"
 _CREDIT_MANY = """
     UPDATE wallet SET balance = balance + batch.amount
@@ -46,10 +46,10 @@ _CREDIT_MANY = """
 _LEDGER_RAW = (
     "INSERT INTO processed_messages (consumer, event_id) VALUES ('by hand', %s) ON CONFLICT DO NOTHING RETURNING 1"
 )
-_LEDGER = text(_LEDGER_RAW.replace("%s", ":id"))
-_GROUP = "by-hand"
+LEDGER = text(_LEDGER_RAW.replace("%s", ":id"))
+GROUP = "by-hand"
 #: Minimum number of warm-up events, which open connections and compile statements before timing starts.
-_WARMUP_EVENTS = 50
+WARMUP_EVENTS = 50
 #: Longest measurement of a concurrent application; several times PostgreSQL's deadlock_timeout of 1 s.
 _BACKLOG_SECONDS = 3.0
 
@@ -73,11 +73,11 @@ def credit_orm(event: Envelope, session: Session) -> None:
 
 
 def credit(event: Envelope, session: Session) -> None:
-    session.execute(_CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
+    session.execute(CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
 
 
 def credit_deferred(event: Envelope, session: Session) -> Execute:
-    return Execute(_CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
+    return Execute(CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
 
 
 def credit_raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
@@ -108,11 +108,8 @@ def run_guarded(bench: Bench) -> None:
     gc.collect()
     tune_gc()  # the CLI does this at startup; here it applies to every variant
     base_count = max(1000, bench.events // 5)
-    schema.upgrade(bench.postgres, "consumer")
     with psycopg.connect(bench.postgres, autocommit=True) as db, redis.Redis.from_url(bench.valkey) as client:
-        db.execute("CREATE TABLE wallet (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")
-        db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
-        db.execute("VACUUM ANALYZE wallet")
+        create_tables(bench, db)
         variants = {
             "by-hand": base_count // 10,
             "by-hand-raw": base_count // 10,
@@ -123,13 +120,20 @@ def run_guarded(bench: Bench) -> None:
             "batch": 5 * base_count,
         }
         for stream, count in variants.items():
-            _fill(client, stream, count)
+            fill(client, stream, count)
         for stream in bench.order([*variants]):
             (_hand_written if stream.startswith("by-hand") else _worker)(bench, stream, variants[stream])
         done = sum(variants.values())
         assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * done, "balances do not match the events"
         batches = next(measurement for measurement in bench.measurements if "per batch" in measurement.label)
         batches.details["ledger_bytes"] = round(size(db, "processed_messages") / done)
+
+
+def create_tables(bench: Bench, db: psycopg.Connection[Any]) -> None:
+    schema.upgrade(bench.postgres, "consumer")
+    db.execute("CREATE TABLE wallet (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")
+    db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
+    db.execute("VACUUM ANALYZE wallet")
 
 
 def _with_network_delay(bench: Bench) -> None:
@@ -178,12 +182,12 @@ def _backlog(
     topic = f"backlog-{len(bench.measurements)}"
     start = _session_loop if role == "baseline" else _session_worker
     with redis.Redis.from_url(bench.valkey) as client:
-        _fill(client, topic, _WARMUP_EVENTS, wallets)
+        fill(client, topic, WARMUP_EVENTS, wallets)
         with start(url, bench.valkey, topic, handler) as consume:
             warm = 0
-            while warm < _WARMUP_EVENTS:
+            while warm < WARMUP_EVENTS:
                 warm += consume()
-            _fill(client, topic, events, wallets)
+            fill(client, topic, events, wallets)
             yield consume
     with psycopg.connect(bench.postgres) as db:
         applied = value(db, "SELECT count(*) FROM processed_messages")
@@ -195,8 +199,8 @@ def _session_loop(postgres: str, valkey: str, topic: str, handler: Handler) -> I
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(postgres))
     try:
         with redis.Redis.from_url(valkey) as client:
-            client.xgroup_create(f"{{{topic}}}", _GROUP, "0")
-            yield lambda: _apply_each(engine, client, topic, handler, _read(client, topic, 500))
+            client.xgroup_create(f"{{{topic}}}", GROUP, "0")
+            yield lambda: _apply_each(engine, client, topic, handler, read(client, topic, 500))
     finally:
         engine.dispose()
 
@@ -210,8 +214,8 @@ def _session_worker(postgres: str, valkey: str, topic: str, handler: Handler) ->
         yield lambda: sum(worker.run_once().values())
 
 
-def _read(client: redis.Redis, topic: str, count: int) -> list[Any]:
-    reply: Any = client.xreadgroup(_GROUP, "one", {f"{{{topic}}}": ">"}, count=count)
+def read(client: redis.Redis, topic: str, count: int) -> list[Any]:
+    reply: Any = client.xreadgroup(GROUP, "one", {f"{{{topic}}}": ">"}, count=count)
     return next(iter(reply.values()))[0] if isinstance(reply, dict) else reply[0][1]
 
 
@@ -222,13 +226,13 @@ def _apply_each(
     for receipt, fields in entries:
         event = decode(topic, fields)
         with Session(engine) as session, session.begin():
-            if session.execute(_LEDGER, {"id": event.id}).first():
+            if session.execute(LEDGER, {"id": event.id}).first():
                 handler(event, session)
-        client.xack(f"{{{topic}}}", _GROUP, receipt)
+        client.xack(f"{{{topic}}}", GROUP, receipt)
     return len(entries)
 
 
-def _fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> None:
+def fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> None:
     now = int(time.time() * 1000)
     for start in range(0, events, 1000):
         with client.pipeline(transaction=False) as pipeline:
@@ -248,7 +252,7 @@ def _fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> 
 
 
 def _hand_written(bench: Bench, topic: str, events: int) -> None:
-    stream, group = f"{{{topic}}}", _GROUP
+    stream, group = f"{{{topic}}}", GROUP
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(bench.postgres))
     with redis.Redis.from_url(bench.valkey) as client, psycopg.connect(bench.postgres) as connection:
 
@@ -274,12 +278,12 @@ def _hand_written(bench: Bench, topic: str, events: int) -> None:
         }[topic]
 
         def consume(count: int) -> int:
-            entries = _read(client, topic, count)
+            entries = read(client, topic, count)
             handle(entries)
             return len(entries)
 
         client.xgroup_create(stream, group, "0")
-        warm = consume(_WARMUP_EVENTS)
+        warm = consume(WARMUP_EVENTS)
         with bench.measure(label, role=role, table="wallet") as measurement:
             while measurement.events < events - warm:
                 measurement.events += consume(500)
@@ -303,7 +307,7 @@ def _worker(bench: Bench, topic: str, events: int) -> None:
     settings = ConsumerSettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # strings are accepted
     worker = Worker(consumer, settings)
     warm = 0
-    while warm < _WARMUP_EVENTS:
+    while warm < WARMUP_EVENTS:
         warm += sum(worker.run_once().values())
     with bench.measure(label, table="wallet") as measurement:
         while measurement.events < events - warm:

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks import consumer, growth, guard, jobs, latency, outboxes, relay, report, writer
+from benchmarks import consumer, growth, guard, jobs, joined, latency, outboxes, relay, report, writer
 from benchmarks.measure import Bench
 from benchmarks.peers import environments
 from tests.support.paths import ROOT
@@ -69,8 +69,14 @@ def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypa
     assert 0 < results["latency: ours"].details["p50_ms"] <= results["latency: ours"].details["p99_ms"]
 
 
+def test_joined_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joined, "tune_gc", lambda: None)
+    joined.run(bench)
+    assert_labels_match_recorded_results(bench, "joined")
+
+
 def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consumer, "_WARMUP_EVENTS", 2)
+    monkeypatch.setattr(consumer, "WARMUP_EVENTS", 2)
     monkeypatch.setattr(consumer, "tune_gc", lambda: None)  # it would affect later tests in this process
     consumer.run(bench)
     assert_labels_match_recorded_results(bench, "consumer")
