@@ -77,8 +77,8 @@ class SessionConfig:
         if isinstance(factory, scoped_session):
             if _is_flask_sqlalchemy(factory):
                 raise SettingsError(
-                    "session_factory is Flask-SQLAlchemy's db.session, which needs an app context; omit it and call "
-                    "consumer.flask.init_app(consumer, app)"
+                    "session_factory is Flask-SQLAlchemy's db.session, which needs an app context; pass "
+                    "database=db instead"
                 )
             return replace(cls.from_factory(factory.session_factory), scoped=factory)
         if isinstance(factory, type) and (config := cls().with_class(factory)).classes:

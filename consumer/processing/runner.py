@@ -171,13 +171,16 @@ class Runner:
             self._callbacks.starting(())
 
     def _call_and_commit(self, invocation: _Invocation, items: Unit, outcomes: dict[Item, Outcome]) -> None:
+        self._call(invocation, items)
+        self._commit(outcomes, invocation)
+
+    def _call(self, invocation: _Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]
         for item in items:
             item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
         with HandlerSpan(self._consumer.name, events, errors.for_span) if self._is_traced else nullcontext():
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
-        self._commit(outcomes, invocation)
 
     def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None) -> None:
         has_hooks = invocation is not None and invocation.has_after_commit_hooks
