@@ -146,6 +146,8 @@ class JoinedTransactions:
         chains = self._can_chain and following is not None and _has_handler(following)
         # If these fail, this unit runs again as a duplicate, which must not fail in the same way.
         opening = self._opening(following) if chains and following and invocation else []
+        if not all(map(str.isascii, opening)):  # an encoding error would reject the whole script, with this commit
+            opening = []
         statements += ["COMMIT AND CHAIN", *opening] if chains else []
         try:
             rows = self._call(driver.send, *statements) if statements else 0
@@ -247,7 +249,7 @@ class JoinedTransactions:
         assert driver is not None
         try:
             return driver.call(work, *arguments)
-        except psycopg.Error:
+        except (psycopg.Error, UnicodeError):  # the second is the event's fault, and must not look like an outage
             raise
         except Exception as error:
             raise errors.as_psycopg(error, is_connected=not driver.is_closed) from error

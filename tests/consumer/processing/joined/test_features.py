@@ -110,6 +110,24 @@ def test_locked_ledger_row_of_the_next_event_does_not_fail_this_one(app, bank):
     assert (calls, bank.notes, bank.failures) == ([0, 2], ["0", "2"], [])
 
 
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_key_that_cannot_be_sent_affects_no_other_event(bank, driver):
+    app, calls = Application(bank, driver, client_encoding="latin1"), []
+    consumer = app.consumer()
+    consumer.on("e", order=Order.LATEST)(lambda event: calls.append(event.key))
+    outcomes = processor(bank, consumer).process([delivery("e", key=key, version=1) for key in "a😀é"])
+    assert (outcomes, calls) == (["applied", "held", "applied"], ["a", "é"])
+
+
+def test_handler_gets_the_applications_lock_timeout(bank):
+    app, seen = Application(bank, "psycopg", connect_args={"options": "-c lock_timeout=7s"}), []
+
+    def show(event):
+        seen.append(app.Session().scalar(text("SHOW lock_timeout")))
+
+    assert (app.run(show, show), seen) == (["applied"] * 2, ["7s"] * 2)
+
+
 def test_rollback_does_not_undo_the_ledgers_statements(app, bank):
     """Waking the next version follows the ledger insert, and so the savepoint that is sent with it."""
     consumer = app.consumer()

@@ -6,6 +6,8 @@ import io
 import threading
 
 import pytest
+from psycopg2 import sql
+from psycopg2.extras import execute_values
 from sqlalchemy import Pool, event, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
@@ -36,6 +38,17 @@ def test_psycopg2_queries(bank):
 
     assert app.run(query) == ["applied"]
     assert found == [2, 3]
+
+
+def test_psycopg2_execute_values_with_a_composed_query(bank):
+    def insert(event, connection):
+        query = sql.SQL("INSERT INTO {} (body) VALUES %s").format(sql.Identifier("notes"))
+        with connection.cursor() as cursor:
+            execute_values(cursor, cursor.mogrify(query), [("a",), ("b",)])
+        assert event.payload
+
+    assert run(bank, Application(bank, "psycopg2").consumer(), insert, insert, raw=True) == ["retry", "applied"]
+    assert bank.notes == ["a", "b"]
 
 
 def test_copy_through_the_driver_can_be_rolled_back(sync_app, bank):
