@@ -50,6 +50,7 @@ class Transactions:
 
     Attributes:
         raw: The psycopg connection of the latest transaction.
+        always_needs_barrier: Even a group whose commits were all durable must end with a barrier.
         is_reused: A handler ran on the connection before this transaction, and may have left session settings.
     """
 

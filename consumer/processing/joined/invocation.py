@@ -15,7 +15,7 @@ from consumer.handlers import Execute, Registered
 from consumer.processing import errors, timeouts
 from consumer.processing.async_tasks import OwningCall
 from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
-from consumer.processing.event_loop import run_in_this_thread, run_on_loop
+from consumer.processing.event_loop import run_on_loop
 from consumer.processing.invocation import execute
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
@@ -142,10 +142,7 @@ class JoinedInvocation:
             with Contained(keyboard_interrupt=True):
                 return await call.run(work())
 
-        driver = self.loan.driver
-        if driver.is_async:
-            return sqlalchemy.util.await_only(contained())
-        return run_on_loop(contained()) if driver.is_postgresql else run_in_this_thread(contained())
+        return (sqlalchemy.util.await_only if self.loan.driver.is_async else run_on_loop)(contained())
 
     async def _from_task(self, work: Callable[[], _T]) -> _T:
         """Call synchronous code that uses the database."""

@@ -17,8 +17,8 @@ def separate_transaction() -> Iterator[None]:
     """Within the block, new sessions and connections are outside the event's transaction, and really commit.
 
     Use it for rows that must survive a failure, such as an audit log. A retry repeats its writes, and it does not see
-    the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. Outside a handler's
-    transaction it does nothing.
+    the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. It does nothing
+    outside a handler's transaction, and in a `Rehearsal` on SQLite or inside a test's transaction.
 
     Raises:
         HandlerMisuse: The consumer has no ``database``, or the block waited for a lock for 5 seconds.

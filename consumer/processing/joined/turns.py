@@ -1,7 +1,8 @@
 """Make a handler's concurrent tasks and threads take turns with transactions that write or lock.
 
 They share one connection, so PostgreSQL's locks do not exclude them from each other, and two of them could both read a
-row FOR UPDATE. A transaction does not wait for one that encloses it, which could never end first.
+row FOR UPDATE. A transaction does not wait for one that could never end first: one that had its turn when this task
+started or, on a blocking driver, one of the same thread.
 """
 
 from __future__ import annotations
