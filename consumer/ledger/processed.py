@@ -12,11 +12,9 @@ Invariants:
 from __future__ import annotations
 
 import enum
-import re
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from functools import lru_cache
 
 from consumer.ledger.key_backlog import OrderingKey, lock_id
 from consumer.ledger.statements import (
@@ -26,16 +24,12 @@ from consumer.ledger.statements import (
     milliseconds,
     qualify,
     uuid_array,
-    with_literals,
     with_lock_timeout,
 )
 from consumer.ledger.versions import Entity
 
 #: A statement with ``$n`` placeholders, and its values.
 Claim = tuple[str, list[str]]
-#: Follows a claim in a script, and yields as many rows as the value of its `ClaimResult`. Some drivers report only the
-#: row count of a script's last statement.
-STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.claim')::int)"
 
 
 class ClaimResult(enum.Enum):
@@ -197,17 +191,6 @@ class ProcessedMessages(ConsumerQueries):
             cursor.itersize = 5000
             cursor.execute(qualify(self.schema, statement), (self.consumer, since))
             yield from cursor
-
-
-def as_script(claim: Claim) -> str:
-    """Return the statement with its values, for a script."""
-    return with_literals(_script_template(claim[0]), {str(n): value for n, value in enumerate(claim[1], 1)})
-
-
-@lru_cache(maxsize=64)
-def _script_template(statement: str) -> str:
-    casts = dict(re.findall(r"\$(\d)(::\w+)", statement))  # each literal needs its parameter's cast
-    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
 
 
 def claim_key(schema: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from consumer.handlers import Registered
 from consumer.processing import timeouts
 from consumer.processing.async_calls import AsyncCall, TrackedSteps
+from consumer.processing.event_loop import has_ready_callbacks
 from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
@@ -42,7 +43,8 @@ class OwningCall(AsyncCall):
             result = await call()
         finally:
             for _ in range(2):  # asyncio closes abandoned generators in tasks: one iteration creates, one runs them
-                await asyncio.sleep(0)
+                if has_ready_callbacks(self.loop):
+                    await asyncio.sleep(0)
             left = self.owned_tasks()
             for task in left:
                 self._cancel_leftover(task)

@@ -83,6 +83,11 @@ def is_on_loop() -> bool:
         return False
 
 
+def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop may have callbacks to run now. Only asyncio's own loop can say that it has none."""
+    return bool(getattr(loop, "_ready", True))
+
+
 def run_on_loop(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the loop, in a copy of the current context, and wait for its result."""
     return asyncio.run_coroutine_threadsafe(coroutine, process_loop()).result()

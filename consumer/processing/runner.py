@@ -48,7 +48,8 @@ class Callbacks:
     """The worker's hooks into a run.
 
     Attributes:
-        stopping: Checked before each unit. If it returns True, the remaining items get no outcome.
+        stopping: Checked before each unit, possibly on the event loop. If it returns True, the remaining items get no
+            outcome.
         progress: Called after each unit.
         starting: Called with the items of each handler call, and with none once the call is over.
         overdue: Called from another thread with the items of a handler that cannot be interrupted.
@@ -83,6 +84,7 @@ class Runner:
         self._queue: deque[Unit] = deque()
         self._items: Sequence[Item] = ()
         self._stopped = StoppedKeys()
+        self._latest: Outcome | None = None  # of the last unit that ran
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
         self._needs_barrier = False  # the group must end with a barrier
         self._flushed_at = time.monotonic()
@@ -100,13 +102,8 @@ class Runner:
             self._plan()
             searched_duplicates = False
             while self._has_work():
-                unit, started = self._queue.popleft(), time.monotonic()
-                self._queue.extendleft(reversed(self._attempt(unit)))
-                if unit[0].outcome is not APPLIED:
-                    self._stopped.record(unit[0])
-                self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
-                self._callbacks.progress()
-                if unit[0].outcome is DUPLICATE and not searched_duplicates:
+                self._transactions.repeat(self._run_next, self._has_work)
+                if self._latest is DUPLICATE and not searched_duplicates:
                     # Duplicates come in runs, after a crash or a replay, so one lookup saves many transactions.
                     searched_duplicates = True
                     self._confirm(items, search_duplicates=True)
@@ -127,6 +124,17 @@ class Runner:
 
     def _has_work(self) -> bool:
         return bool(self._queue) and (self._queue[0][0].failure is not None or not self._callbacks.stopping())
+
+    def _run_next(self) -> bool:
+        """Run the next unit. Return whether another can follow at once, with no need for the barrier."""
+        unit, started = self._queue.popleft(), time.monotonic()
+        self._queue.extendleft(reversed(self._attempt(unit)))
+        self._latest = unit[0].outcome
+        if self._latest is not APPLIED:
+            self._stopped.record(unit[0])
+        self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
+        self._callbacks.progress()
+        return self._latest is APPLIED and self._transactions.is_chained and bool(self._queue)
 
     def _attempt(self, unit: Unit) -> list[Unit]:
         """Run a unit's transaction. Return the units to run next in its place, if it failed."""
@@ -155,7 +163,8 @@ class Runner:
             return self._after_ledger_error(unit, error)
         self._callbacks.starting(running)
         try:
-            transactions.run_handler(partial(self._call_and_commit, invocation, running, outcomes))
+            self._call(invocation, running)
+            self._commit(outcomes, invocation)
         except Exception as error:
             transactions.rollback()
             if invocation.escaped:
@@ -169,10 +178,6 @@ class Runner:
             return []
         finally:
             self._callbacks.starting(())
-
-    def _call_and_commit(self, invocation: _Invocation, items: Unit, outcomes: dict[Item, Outcome]) -> None:
-        self._call(invocation, items)
-        self._commit(outcomes, invocation)
 
     def _call(self, invocation: _Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]

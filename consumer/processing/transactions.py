@@ -117,9 +117,9 @@ class Transactions:
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
 
-    def run_handler(self, work: Callable[[], None]) -> None:
-        """Run a handler call and its commit."""
-        work()
+    def repeat(self, run_next: Callable[[], bool], _has_work: Callable[[], bool]) -> None:
+        """Run one unit. See `JoinedTransactions.repeat`."""
+        run_next()
 
     def commit(self, last: Statement | None, *, durable: bool, following: Unit | None) -> None:
         """Execute `last`, commit, and begin the transaction of `following` where possible, all in one round trip.

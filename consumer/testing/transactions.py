@@ -84,8 +84,9 @@ class SessionTransactions:
         django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
         return Invocation(self._adapted(handler), self.connection, self.raw, django)
 
-    def run_handler(self, work: Callable[[], None]) -> None:
-        work()
+    def repeat(self, run_next: Callable[[], bool], _has_work: Callable[[], bool]) -> None:
+        """Run one unit. See `JoinedTransactions.repeat`."""
+        run_next()
 
     def commit(self, *_: object, **__: object) -> None:
         if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):

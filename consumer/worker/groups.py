@@ -6,6 +6,7 @@ import time
 from collections import Counter
 
 from consumer.ledger import LeasedRetry
+from consumer.processing.event_loop import is_on_loop
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer
@@ -115,8 +116,8 @@ class GroupRunner:
         return counts
 
     def _should_stop(self) -> bool:
-        """Return whether to stop starting deliveries from the current group."""
+        """Return whether to stop starting deliveries from the current group. It must not block the event loop."""
         if self._stopping.is_set() or self._sizer.is_overrun:
             return True
         is_long = time.monotonic() >= self._group_started + _LONG_GROUP_SECONDS
-        return is_long and self._fetcher.limits.is_paused_by_operator()
+        return is_long and not is_on_loop() and self._fetcher.limits.is_paused_by_operator()

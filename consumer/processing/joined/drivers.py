@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import threading
@@ -16,7 +15,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from consumer.processing import pipeline, timeouts
-from consumer.processing.event_loop import is_on_loop, run_on_loop
+from consumer.processing.joined.greenlets import TaskLock, in_greenlet
 
 _T = TypeVar("_T")
 Row = tuple[Any, ...]
@@ -44,7 +43,7 @@ class Driver:
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
         self.connection, self._release = connection, release
         self.native: Any = getattr(connection, "driver_connection", connection)  # under SQLAlchemy's async adapter
-        self.lock: AbstractContextManager[object] = _TaskLock() if self.is_async else threading.RLock()
+        self.lock: AbstractContextManager[object] = TaskLock() if self.is_async else threading.RLock()
 
     def call(self, work: Callable[..., _T], *arguments: Any) -> _T:
         """Call a function that uses the connection."""
@@ -200,24 +199,6 @@ DRIVERS: dict[tuple[str, bool], type[Driver]] = {
     ("pysqlite", False): Sqlite,
     ("aiosqlite", True): AsyncSqlite,
 }
-
-
-def in_greenlet(work: Callable[..., _T], *arguments: Any) -> _T:
-    """Call synchronous code that uses an async engine. On the event loop, the caller is already in a greenlet."""
-    return work(*arguments) if is_on_loop() else run_on_loop(sqlalchemy.util.greenlet_spawn(work, *arguments))
-
-
-class _TaskLock(AbstractContextManager[None]):
-    """An asyncio lock for code in SQLAlchemy's greenlets."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    def __enter__(self) -> None:
-        sqlalchemy.util.await_only(self._lock.acquire())
-
-    def __exit__(self, *_: object) -> None:
-        self._lock.release()
 
 
 def _last_row_count(cursor: Any) -> int:

@@ -19,6 +19,7 @@ from consumer.processing.event_loop import run_on_loop
 from consumer.processing.invocation import execute
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
+from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
 from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
@@ -66,7 +67,8 @@ class JoinedInvocation:
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the deferred hooks if the event was committed, and return their errors."""
-        steps = [partial(hook.context.run, self._call_hook, hook) for hook in self.loan.hooks if committed]
+        hooks = self.loan.hooks if committed else []
+        steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
         failures = []
         for step in (*steps, partial(self._scope.close, committed=bool(committed))):
             try:
@@ -101,6 +103,8 @@ class JoinedInvocation:
 
         async def work() -> object:
             result = await self._scope.run_async(partial(call.without_leftovers, function))
+            if result is None and self._raw is None and self._scope.session is None:
+                return None
             return await self._from_task(partial(self._finish, result))
 
         try:

@@ -21,13 +21,14 @@ import sqlalchemy
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
-from consumer.ledger.processed import STORED_RESULT, as_script
+from consumer.ledger.scripts import ClaimScripts
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
@@ -42,6 +43,7 @@ _T = TypeVar("_T")
 _CATALOG_SECONDS = 10.0
 #: The transaction was ended or aborted before `Savepoints.closing`.
 _RELEASE_ERRORS = ("3B001", "25P02")
+_NOT_PREPARED = "26000"
 #: Ends a statement whose cancel request was lost, unless the application has a shorter limit. In seconds.
 _LIMIT_STATEMENTS = """SELECT set_config('statement_timeout', '{0}s', true)
     WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{0}s'"""
@@ -65,6 +67,7 @@ class JoinedTransactions:
         self._invocation: JoinedInvocation | None = None
         # The unit whose transaction the last commit began, and the result of its ledger insert.
         self._begun: tuple[Unit, int] | None = None
+        self._scripts, self._loses_prepared = ClaimScripts(), False
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._catalog, self._catalog_read_at = Catalog(), -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
@@ -126,10 +129,12 @@ class JoinedTransactions:
         self._invocation = JoinedInvocation(handler, self._database(), Loan(driver, self._catalog), self._engine)
         return self._invocation
 
-    def run_handler(self, work: Callable[[], None]) -> None:
-        """Run a handler call and its commit. For an async driver, that takes one switch to the event loop's thread."""
-        assert self._driver is not None
-        self._driver.call(work)
+    def repeat(self, run_next: Callable[[], bool], has_work: Callable[[], bool]) -> None:
+        """Run one unit or, to save an async driver the switches between threads, several on the event loop."""
+        if self._database().is_async:
+            repeat_on_loop(lambda: run_next() and has_work())
+        else:
+            run_next()
 
     def commit(self, last: object, *, durable: bool, following: Unit | None) -> None:
         """Commit, and begin the transaction of `following` where possible, in the same round trip.
@@ -148,12 +153,15 @@ class JoinedTransactions:
         opening = self._opening(following) if chains and following and invocation else []
         if not all(map(str.isascii, opening)):  # an encoding error would reject the whole script, with this commit
             opening = []
+            self._scripts.end_chain()
         statements += ["COMMIT AND CHAIN", *opening] if chains else []
         try:
             rows = self._call(driver.send, *statements) if statements else 0
             if not chains:
                 self._call(driver.commit)
         except psycopg.Error as error:
+            if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates every statement whenever it sees DDL
+                self._scripts.may_prepare, self._loses_prepared = False, True
             if invocation:
                 invocation.loan.failure = error
             if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
@@ -161,6 +169,8 @@ class JoinedTransactions:
             raise
         self._begun = (following, rows) if following and opening else None
         self._is_open = self.is_chained = chains
+        if not chains:
+            self._scripts.end_chain()
 
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
@@ -172,6 +182,7 @@ class JoinedTransactions:
         """Roll back any open transaction. If that fails, discard the connection, which has the same effect."""
         is_open, self._is_open, self.is_chained = self._is_open, False, False
         self._invocation = self._begun = None
+        self._scripts.end_chain()
         if is_open and self._driver:
             try:
                 self._call(self._driver.rollback)
@@ -182,7 +193,9 @@ class JoinedTransactions:
         """See `Transactions.barrier`."""
         self.rollback()
         self.is_reused = False
-        return self._own.barrier(ids)
+        stored = self._own.barrier(ids)
+        self._scripts.may_prepare = self._own.raw.prepare_threshold is not None and not self._loses_prepared
+        return stored
 
     def has_session_settings(self) -> bool:
         """Return False: settings stay on the application's connections, as between two requests."""
@@ -191,10 +204,10 @@ class JoinedTransactions:
     def check_same_server(self) -> None:
         """Raise DatabaseUnavailable if the connections reach different databases, as they can after a failover."""
         self.connect()
-        self._own.check_writable()
-        theirs, ours = describe(self.raw), describe(self._own.raw)
+        self.check_writable()
+        theirs, ours = describe(self.raw), outside_loop(describe, self._own.raw)
         self.rollback()
-        self._own.rollback()
+        outside_loop(self._own.rollback)
         if theirs.identity != ours.identity:
             self.disconnect()  # either may have outlived a change of address
             raise DatabaseUnavailable(
@@ -203,7 +216,7 @@ class JoinedTransactions:
             )
 
     def check_writable(self) -> None:
-        self._own.check_writable()
+        outside_loop(self._own.check_writable)
 
     def close(self) -> None:
         """Roll back and return both connections."""
@@ -230,6 +243,7 @@ class JoinedTransactions:
         driver, self._driver = self._driver, None
         self._is_open = self.is_chained = False
         self._begun = None
+        self._scripts.end_chain()
         if driver:
             self._is_lost = discard or driver.is_closed
             driver.release(self._is_lost)
@@ -237,7 +251,7 @@ class JoinedTransactions:
     def _opening(self, unit: Unit) -> list[str]:
         """Return the statements that prepare a single new event. The last one's row count is the `ClaimResult`."""
         claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
-        return [as_script(claim), FIRST_SAVEPOINT, STORED_RESULT] if claim else []
+        return self._scripts.script(claim, FIRST_SAVEPOINT) if claim else []
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None

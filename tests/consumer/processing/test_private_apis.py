@@ -1,7 +1,9 @@
 """Undocumented library attributes that the packages depend on. Each test names the module to update if it fails."""
 
+import asyncio
 import json
 import logging
+from contextlib import closing
 
 import psycopg
 import sqlalchemy
@@ -10,6 +12,8 @@ from django.db.transaction import Atomic
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from consumer.processing.event_loop import has_ready_callbacks
 
 
 def test_psycopg_lock_used_by_driver_lock(database_url: str) -> None:
@@ -91,3 +95,10 @@ def test_sqlalchemy_flushing_flag_used_by_drivers() -> None:
 def test_django_testcase_flag_used_by_trackers() -> None:
     """`DjangoTracker` reads it with a default, so a rename would not raise there."""
     assert vars(Atomic("default", savepoint=True, durable=False))["_from_testcase"] is False
+
+
+def test_asyncio_ready_queue_used_by_event_loop() -> None:
+    with closing(asyncio.new_event_loop()) as loop:
+        assert not has_ready_callbacks(loop)
+        loop.call_soon(print)
+        assert has_ready_callbacks(loop)

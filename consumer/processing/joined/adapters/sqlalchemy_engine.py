@@ -19,7 +19,8 @@ from consumer.processing.joined import database
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
 from consumer.processing.joined.database import Database, Scope, active_scope
-from consumer.processing.joined.drivers import DRIVERS, Driver, in_greenlet
+from consumer.processing.joined.drivers import DRIVERS, Driver
+from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.sql_text import Effect, parse
 from outbox.errors import SettingsError

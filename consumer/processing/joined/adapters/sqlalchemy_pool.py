@@ -11,7 +11,7 @@ from consumer.processing.errors import sqlstate
 from consumer.processing.event_loop import is_on_loop
 from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
-from consumer.processing.joined.drivers import in_greenlet
+from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Loan
 
 _IN_TRANSACTION = "25001"

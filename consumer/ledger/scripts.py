@@ -1,0 +1,63 @@
+"""The ledger insert of a single event as part of a script, which every driver can send in one round trip."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from functools import lru_cache
+
+from consumer.ledger.processed import Claim
+from consumer.ledger.statements import with_literals
+
+#: Follows a claim, and yields as many rows as the value of its `ClaimResult`. Some drivers report only the row count of
+#: a script's last statement.
+_STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.claim')::int)"
+#: Inserts in a chain before the rest are prepared, which costs as much as planning a few.
+_PREPARE_AFTER = 4
+
+
+class ClaimScripts:
+    """The inserts of a chain of transactions (``COMMIT AND CHAIN``).
+
+    A chain keeps its server connection, even behind a pooler, so it can rely on the statements that it has prepared.
+    They stay on that connection for later chains, under a name that is derived from their text.
+
+    Attributes:
+        may_prepare: Whether a long chain prepares its statements.
+    """
+
+    def __init__(self) -> None:
+        self.may_prepare = False
+        self.end_chain()
+
+    def end_chain(self) -> None:
+        self._length, self._prepared = 0, set[str]()
+
+    def script(self, claim: Claim, between: str) -> list[str]:
+        """Return the insert, `between`, and a statement whose row count is the `ClaimResult`."""
+        self._length += 1
+        statement, values = claim
+        if not (self.may_prepare and self._length > _PREPARE_AFTER):
+            literals = {str(n): value for n, value in enumerate(values, 1)}
+            return [with_literals(_template(statement), literals), between, _STORED_RESULT]
+        missing = [each for each in (statement, _STORED_RESULT) if each not in self._prepared]
+        self._prepared.update(missing)
+        insert = with_literals(f"EXECUTE {_name(statement)}({', '.join(['%s'] * len(values))})", values)
+        return [*map(_prepare, missing), insert, between, f"EXECUTE {_name(_STORED_RESULT)}"]
+
+
+@lru_cache(maxsize=64)
+def _template(statement: str) -> str:
+    casts = dict(re.findall(r"\$(\d)(::\w+)", statement))  # each literal needs its parameter's cast
+    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
+
+
+@lru_cache(maxsize=64)
+def _name(statement: str) -> str:
+    return f"consumer_{hashlib.sha256(statement.encode()).hexdigest()[:16]}"
+
+
+def _prepare(statement: str) -> str:
+    """Return SQL that prepares a statement unless the connection already has it."""
+    block = "BEGIN EXECUTE %s; EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END"
+    return with_literals("DO %s", [with_literals(block, [f"PREPARE {_name(statement)} AS {statement}"])])

@@ -1,0 +1,130 @@
+"""Long groups with ``Consumer(database=…)``: prepared ledger inserts, and consecutive calls on the event loop."""
+
+import asyncio
+import contextvars
+import threading
+
+import pytest
+from sqlalchemy import event as events
+from sqlalchemy import text
+
+from consumer import Order
+from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY, STALE
+from consumer.processing.processor import Processor
+from tests.support.application import Application
+from tests.support.bank import delivery
+
+PREPARED = text(r"SELECT count(*) FROM pg_prepared_statements WHERE name LIKE 'consumer\_%'")
+NUMBERS = list(range(12))
+
+
+def started(app, then=lambda event: None, *, prepare_threshold=5, **options):
+    """Return a processor whose handler adds a note. Only groups after the first can prepare statements."""
+
+    def handler(event):
+        app.add_note(event.payload)
+        then(event)
+
+    consumer = app.consumer()
+    consumer.on("note", **options)(app.adapted(handler))
+    processor = Processor(consumer, app.bank.engine(prepare_threshold))
+    app.bank.callback(processor.close)
+    processor.process([delivery("note", -1, key="first", version=1)])
+    app.bank.connection.execute("TRUNCATE notes")
+    return processor
+
+
+def notes():
+    return [delivery("note", n) for n in NUMBERS]
+
+
+def count_prepared(app, counts):
+    def count(_event):
+        with app.Session() as session:
+            counts.append(session.scalar(PREPARED))
+
+    return count
+
+
+@pytest.mark.parametrize(("prepare_threshold", "expected"), [(5, 2), (None, 0)])
+def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold, expected):
+    counts = []
+    processor = started(app, count_prepared(app, counts), prepare_threshold=prepare_threshold)
+    reconnects = []
+    events.listen(app.engine, "invalidate", lambda *arguments: reconnects.append(arguments))
+    for _ in range(2):
+        assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
+        assert (counts[-1], reconnects) == (expected, [])
+    assert counts[1] == 0  # a short group would gain nothing
+
+
+def test_prepared_inserts_recognize_duplicates_and_stale_versions(app):
+    processor = started(app, order=Order.LATEST)
+    fresh = [delivery("note", n, key=f"it's $1 %s \\ {n}", version=2) for n in NUMBERS]
+    assert processor.process(fresh[-1:]) == [APPLIED]
+    stale = delivery("note", "stale", key="first", version=1)
+    assert processor.process([*fresh[:-1], stale, fresh[-1]]) == [*[APPLIED] * 11, STALE, DUPLICATE]
+    assert sorted(map(int, app.bank.notes)) == NUMBERS
+
+
+def test_a_handler_that_deallocates_statements_runs_once_and_ends_their_use(app):
+    calls, counts = [], []
+
+    def deallocate(event):
+        calls.append(event.payload)
+        count_prepared(app, counts)(event)
+        if event.payload == 8:
+            with app.engine.begin() as connection:
+                names = connection.scalars(text("SELECT name FROM pg_prepared_statements WHERE from_sql")).all()
+                for name in names:
+                    connection.execute(text(f"DEALLOCATE {name}"))
+
+    processor = started(app, deallocate)
+    for _ in range(2):
+        assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
+    assert calls[1:] == list(map(int, app.bank.notes)) == NUMBERS * 2
+    assert (max(counts[:10]), max(counts[10:])) == (2, 0)
+
+
+def test_a_failure_in_a_long_group_affects_only_its_event(app):
+    def fail(event):
+        if event.payload == 6:
+            with app.Session.begin() as session:
+                session.execute(text("SELECT 1 / 0"))
+
+    assert started(app, fail).process(notes() + notes()[:6]) == [*[APPLIED] * 6, RETRY, *[APPLIED] * 11]
+
+
+@pytest.mark.long
+def test_a_pooled_application_can_prepare_beside_a_direct_consumer(bank, own_bouncer):
+    app = Application(bank, "psycopg2", own_bouncer(bank.url).through(bank.url))
+    processor = started(app)
+    for _ in range(3):
+        assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
+    assert list(map(int, bank.notes)) == NUMBERS * 3
+
+
+def test_each_async_call_has_its_own_task_and_context(async_app):
+    variable, seen = contextvars.ContextVar("variable", default=None), []
+
+    def observe(event):
+        seen.append((asyncio.current_task(), variable.get()))
+        variable.set(event.payload)
+
+    started(async_app, observe).process(notes())
+    assert len({task for task, _ in seen}) == len(NUMBERS) + 1
+    assert {value for _, value in seen} == {None}
+
+
+def test_the_consumers_own_statements_stay_off_the_event_loop(async_app):
+    threads, handler_threads = set(), set()
+    consumer, engine = async_app.consumer(), async_app.bank.engine()
+    consumer.on("note")(async_app.adapted(lambda event: handler_threads.add(threading.get_ident())))
+    events.listen(engine, "checkout", lambda *_: threads.add(threading.get_ident()))
+    processor = Processor(consumer, engine)
+    async_app.bank.callback(processor.close)
+    unreadable = delivery("note")
+    unreadable.fields[b"id"] = b"no UUID"  # it has no ledger row, so both connections' servers are compared
+    processor.process([unreadable, *notes()])
+    assert threads
+    assert not threads & handler_threads
