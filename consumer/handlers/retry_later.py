@@ -18,8 +18,8 @@ class RetryLater(Exception):
     It takes precedence over `Retry.reject_on` and `Retry.retry_on`. In a batch handler it postpones the whole batch.
 
     Args:
-        seconds: The delay, from 0 to a day: a number, a timedelta, or the value of a ``Retry-After`` header, which is
-            seconds or an HTTP date (RFC 9110, section 10.2.3). A date in the past means no delay.
+        seconds: The delay: a number, a timedelta, or the value of a ``Retry-After`` header, which is seconds or an HTTP
+            date (RFC 9110, section 10.2.3). It is capped at one day. A date in the past means no delay.
 
     Raises:
         HandlerMisuse: The delay is invalid. The handler then fails with this error, which uses an attempt.
@@ -49,9 +49,9 @@ def _parse_delay(given: object) -> float:
         raise HandlerMisuse(
             f"RetryLater needs seconds, a timedelta or the value of a Retry-After header, got {given!r:.100}"
         )
-    if not 0 <= seconds <= DAY_SECONDS:  # also rejects NaN
-        raise HandlerMisuse(f"RetryLater needs a delay from 0 to a day (86,400 seconds), got {given!r:.100}")
-    return float(seconds)
+    if not seconds >= 0:  # also rejects NaN
+        raise HandlerMisuse(f"RetryLater needs a delay of 0 seconds or more, got {given!r:.100}")
+    return float(min(seconds, DAY_SECONDS))
 
 
 def _parse_header(text: str) -> float | None:

@@ -35,8 +35,14 @@ def test_http_dates() -> None:
 
 @pytest.mark.parametrize(
     "given",
-    [-1, "-1", float("nan"), float("inf"), None, True, "", "soon", 86_401, timedelta(days=2), "1 Jan 2999 0:0:0 GMT"],
+    [86_401, "172800", timedelta(days=2), timedelta.max, "1 Jan 2999 0:0:0 GMT", float("inf"), 10**400, "9" * 400],
+    ids=lambda given: f"{given!s:.20}",
 )
+def test_delay_is_capped_at_a_day(given: Any) -> None:
+    assert RetryLater(given).seconds == 86_400
+
+
+@pytest.mark.parametrize("given", [-1, "-1", timedelta(seconds=-1), float("nan"), None, True, "", "soon"])
 def test_invalid_delays_are_refused(given: Any) -> None:
     with pytest.raises(HandlerMisuse):
         RetryLater(given)
