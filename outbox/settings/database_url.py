@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from typing import Any, Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from outbox.settings.url_syntax import ESCAPES, describe_option, escape_credentials
 
-_SCHEME: Final = re.compile(r"(?:jdbc:)?(?:postgres|postgresql|postgis|pgsql)(?:\+\w+)?://", re.IGNORECASE)
+_SCHEME: Final = re.compile(
+    r"(?P<jdbc>jdbc:)?(?:postgres|postgresql|postgis|pgsql)(?P<driver>\+\w+)?://", re.IGNORECASE
+)
 _LIBPQ: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b"")) | {"requiressl"}
 #: Options of asyncpg and JDBC that libpq has under another name.
 _RENAMED: Final = {
@@ -31,6 +33,10 @@ _IGNORED: Final = frozenset({
 _SCHEMA: Final = frozenset({"schema", "currentSchema", "search_path"})
 _KNOWN: Final = _LIBPQ | _RENAMED.keys() | _IGNORED | _SCHEMA
 _SSL_MODES: Final = {"true": "require", "1": "require", "no-verify": "require", "false": "disable", "0": "disable"}
+#: pgjdbc's ``ssl`` option, which applies only without ``sslmode``.
+_JDBC_SSL_MODES: Final = {"true": "verify-full", "": "verify-full", "false": "prefer"}
+#: A value of ``options`` in which + separates the server's arguments, as in ``-c+a=1`` or ``-ca=1+-cb=2``.
+_PLUS_AS_SEPARATOR: Final = re.compile(r"^-c\+|\+-[c-]\+?[\w.-]+(?:=|%3[Dd])")
 _FORMS: Final = "is not a PostgreSQL URL (postgresql://user@host:port/name) or a libpq key=value string"
 
 
@@ -47,8 +53,10 @@ def parse(url: str) -> tuple[str, dict[str, Any]]:
         credentials = location.split("/")[2].rpartition("@")[0]
         if "@" in credentials and ":" in credentials:  # libpq would read part of the password as the host
             raise ValueError(f"contains more than one @; {ESCAPES}")
-        query = _translate(query)
-        url = f"{location}{'' if location.count('/') > 2 else '/'}?{query}" if query else location
+        authority, slash, database = location.removeprefix("postgresql://").partition("/")
+        query = _translate(query, jdbc=bool(scheme["jdbc"]), sqlalchemy=bool(scheme["driver"]))
+        path = _escape_spaces(database)
+        url = f"postgresql://{authority}/{path}?{query}" if query else f"postgresql://{authority}{slash}{path}"
     elif url and not re.match(r"\w+\s*=", url):
         raise ValueError(_FORMS)
     try:
@@ -61,12 +69,21 @@ def parse(url: str) -> tuple[str, dict[str, Any]]:
     return url, parameters
 
 
-def _translate(query: str) -> str:
-    """Rewrite the options of other drivers for libpq."""
+def _translate(query: str, *, jdbc: bool, sqlalchemy: bool) -> str:
+    """Rewrite the options of other drivers for libpq.
+
+    Where drivers disagree, the one that the scheme names decides, and otherwise libpq. The result contains no + and no
+    repeated option, so libpq and SQLAlchemy read it alike.
+    """
     pairs = [item.partition("=")[::2] for item in query.split("&") if item]
     names = [unquote(name) for name, _ in pairs]
-    options: dict[str, str] = {}
+    options: dict[str, list[str]] = {}
     for index, (name, (_, value)) in enumerate(zip(names, pairs, strict=True)):
+        if name == "sslfactory":
+            raise ValueError(
+                f"{describe_option(names, index)} is not supported by libpq; replace it with sslrootcert=FILE to "
+                "verify the server's certificate, or with sslmode=require to skip verification"
+            )
         if name not in _KNOWN:
             raise ValueError(f"{describe_option(names, index)} is not supported by libpq; remove it")
         if name in _SCHEMA and value != "public":
@@ -76,9 +93,37 @@ def _translate(query: str) -> str:
             )
         if name in _IGNORED | _SCHEMA or (name in _RENAMED and _RENAMED[name] in names):
             continue
+        if jdbc and name == "ssl":
+            value = _JDBC_SSL_MODES.get(value.lower(), value)
         name = _RENAMED.get(name, name)
-        options[name] = _SSL_MODES.get(value.lower(), value) if name == "sslmode" else value.replace("=", "%3D")
-    hosts = [re.fullmatch(r"([^:/,]+):(\d+)", unquote(value)) for name, value in pairs if name == "host"]
-    if hosts and all(hosts):  # SQLAlchemy's form for several hosts: host=a:5432&host=b:5432
-        options["host"], options["port"] = (",".join(host[part] for host in hosts if host) for part in (1, 2))
-    return "&".join(f"{name}={value.replace('@', '%40')}" for name, value in options.items())
+        if name == "sslmode":
+            value = _SSL_MODES.get(value.lower(), value)
+        plus_is_space = jdbc or sqlalchemy or (name == "options" and _PLUS_AS_SEPARATOR.search(value))
+        value = _escape_spaces(value).replace("+", "%20" if plus_is_space else "%2B")
+        options.setdefault(name, []).append(value.replace("=", "%3D").replace("@", "%40"))
+    last = {name: values[-1] for name, values in options.items()}
+    servers = _servers(options.get("host", []), options.get("port", []), sqlalchemy=sqlalchemy)
+    return "&".join(f"{name}={value}" for name, value in (last | servers).items())
+
+
+def _servers(hosts: list[str], ports: list[str], *, sqlalchemy: bool) -> dict[str, str]:
+    """Return libpq's host and port lists for SQLAlchemy's repeated options, such as ``host=a:5432&host=b``.
+
+    libpq keeps the last value of a repeated option, and so does a URL that has neither a driver name nor ``host:port``.
+    """
+    if len(hosts) == 1 and "," in unquote(hosts[0]):
+        return {"port": ",".join(ports)} if sqlalchemy and ports else {}
+    # A single socket directory may contain a colon.
+    pattern = r"([^:,]*):(\d*)" if len(hosts) > 1 else r"([^:,/]*):(\d*)"
+    matches = [re.fullmatch(pattern, unquote(host)) for host in hosts]
+    if not any(matches) and not (sqlalchemy and len(hosts) > 1):
+        return {}
+    default_port = ports[-1] if ports else ""
+    host_list = ",".join(quote(match[1]) if match else host for host, match in zip(hosts, matches, strict=True))
+    port_list = ",".join(match[2] if match and match[2] else default_port for match in matches)
+    return {"host": host_list, "port": port_list} if port_list else {"host": host_list}
+
+
+def _escape_spaces(text: str) -> str:
+    """Encode inner spaces, which libpq rejects, and remove outer ones, which it ignores."""
+    return text.strip(" ").replace(" ", "%20")
