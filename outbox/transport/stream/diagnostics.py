@@ -11,7 +11,7 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.replies import is_refusal, parse_info, parse_pairs, query_optional
 from outbox.transport.redis.scripts import LOADED
-from outbox.transport.redis.servers import Command, Servers
+from outbox.transport.redis.servers import Command, Server, Servers
 from outbox.transport.stream.probes import (
     CLUSTER_PROBES,
     KEY_ACCESS_COMMANDS,
@@ -54,8 +54,6 @@ class StreamDiagnostics:
             settings |= parse_pairs(query_optional(server, b"CONFIG", b"GET", name))
         before, clock = time.time(), query_optional(server, b"TIME")
         ahead = None if clock is None else int(clock[0]) + int(clock[1]) / 1e6 - (before + time.time()) / 2
-        names = sorted({command_name(probe).split()[0] for probes in PROBES.values() for probe in probes})
-        known = query_optional(server, b"COMMAND", b"INFO", *names) or ()
         valkey = "valkey_version" in info or hello.get("server") == "valkey"
         version = info.get("valkey_version") or info.get("redis_version") or hello.get("version") or ""
         return ServerFacts(
@@ -65,7 +63,7 @@ class StreamDiagnostics:
             ahead,
             info,
             settings,
-            [name for name, reply in zip(names, known, strict=False) if not reply],
+            _unknown_commands(server),
             node,
         )
 
@@ -148,3 +146,14 @@ class StreamDiagnostics:
                     break
             complete &= cursor == b"0"
         return streams, complete
+
+
+def _unknown_commands(server: Server) -> list[str]:
+    """Return the required commands that the server lacks.
+
+    COMMAND may be missing, denied or unaware of a proxy's limits, so each command is sent without arguments instead.
+    A known command then fails on its argument count, or only reads (INFO and TIME).
+    """
+    names = sorted({command_name(probe).split()[0] for probes in PROBES.values() for probe in probes})
+    replies = server.run([("", (name.encode(),)) for name in names])
+    return [name for name, reply in zip(names, replies, strict=True) if is_refusal(reply) and reply.code != "NOPERM"]

@@ -121,6 +121,25 @@ def test_reports_cluster_mode_and_renamed_commands(own_valkey: Callable[..., Val
     assert (found.level, found.what.split()[-1]) == ("error", "XCLAIM")
 
 
+@pytest.mark.parametrize("name", ["valkey9", "redis8", "redis7"])
+@pytest.mark.parametrize("missing", [None, "XINFO"])
+def test_missing_commands_are_found_without_command(
+    name: str, missing: str | None, harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]
+) -> None:
+    removed = "\nrename-command ".join(f'{command} ""' for command in ("COMMAND", missing) if command)
+    server = own_valkey(name, settings={"rename-command": removed})
+    findings = examine(harness.settings(redis_url=server.url))
+    errors = [(found.code, found.what) for found in findings if found.level == "error" and "redis" in found.code]
+    assert errors == ([("redis-commands", "the server does not support XINFO")] if missing else [])
+    assert redis_client(server).dbsize() == 0
+
+
+def test_denied_commands_are_not_reported_as_missing(own_valkey: Callable[..., ValkeyServer]) -> None:
+    url = acl_user_url(own_valkey(settings={"rename-command": 'XCLAIM ""'}), "-@all")
+    with closing(StreamTransport.from_url(url)) as transport:
+        assert transport.facts().unknown == ["XCLAIM"]
+
+
 @pytest.mark.parametrize(
     ("name", "product"),
     [("valkey9", "Valkey version 9."), ("redis8", "Redis version 8."), ("redis7", "Redis version 7.")],

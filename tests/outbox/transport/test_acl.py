@@ -93,7 +93,7 @@ def test_generated_users_are_denied_no_required_command(
         wrong = [found.what for found in findings if found.level != "ok" and found.code in PERMISSION_FINDINGS]
         assert wrong == []
         assert {found.level for found in findings if found.code in ("redis-rights", "redis-info")} == {"ok"}
-        assert refused(admin) == {"config|get", "command|info"}, "optional for the doctor commands"
+        assert refused(admin) == {"config|get"}, "optional for the doctor commands"
         run("relay", app, "drop-group", ledger.name, "--yes", "--force")
     admin.close()
 
