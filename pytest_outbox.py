@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _USED = pytest.StashKey[dict[str, str]]()  # "postgres" or "redis" -> product, version and origin
-_PASSWORD = "postgres"  # only for this run's temporary containers
+_LOOPBACK = "127.0.0.1"
 _IMAGES = {"postgres": ("postgres:18", 5432), "redis": ("valkey/valkey:9", 6379)}
 _CONTAINER_SECONDS = 60.0  # container startup timeout
 _CONNECT_SECONDS = 10
@@ -306,14 +306,32 @@ def _containers() -> bool:
 
 @contextmanager
 def _container(name: str) -> Iterator[str]:
-    """Start a container and yield its URL. The server may not be ready yet."""
+    """Start a container and yield its URL. The server may not be ready yet.
+
+    A local engine publishes the port on loopback only. The loopback interface of any other engine is unreachable, so
+    it publishes the port on all interfaces, and both servers require a random password.
+    """
+    from testcontainers.core.config import ConnectionMode
     from testcontainers.core.container import DockerContainer
 
     image, port = _IMAGES[name]
-    wanted = DockerContainer(image).with_exposed_ports(port).with_env("POSTGRES_PASSWORD", _PASSWORD)
+    wanted = DockerContainer(image)
+    engine = wanted.get_docker_client()
+    local = engine.get_connection_mode() == ConnectionMode.docker_host and engine.host() in ("localhost", _LOOPBACK)
+    ports: dict[str, Any] = wanted.ports  # `with_bind_ports` does not accept an interface
+    ports[str(port)] = (_LOOPBACK, None) if local else None
+    password = secrets.token_hex(16)
+    if name == "postgres":
+        wanted.with_env("POSTGRES_PASSWORD", password)
+        scheme, login, database = "postgresql", f"postgres:{password}@", "postgres"
+    elif local:
+        scheme, login, database = "redis", "", "0"
+    else:
+        wanted.with_command(f"valkey-server --requirepass {password}")
+        scheme, login, database = "redis", f":{password}@", "0"
     with wanted as container:
-        address = f"{container.get_container_host_ip()}:{container.get_exposed_port(port)}"
-        yield f"postgresql://postgres:{_PASSWORD}@{address}/postgres" if name == "postgres" else f"redis://{address}/0"
+        host = _LOOPBACK if local else container.get_container_host_ip()
+        yield f"{scheme}://{login}{host}:{container.get_exposed_port(port)}/{database}"
 
 
 def _with_database(url: str, name: str) -> str:

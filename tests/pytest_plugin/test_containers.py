@@ -7,11 +7,16 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 import redis
+from docker.utils import convert_port_bindings  # type: ignore[import-untyped]  # no stubs in the wheel
+from testcontainers.core.config import ConnectionMode
 
+import pytest_outbox
 from tests.support.paths import ROOT
 
 
@@ -22,6 +27,46 @@ def test_servers_answer(database_url: str, redis_url: str, prefix: str) -> None:
     with redis.Redis.from_url(redis_url) as client:
         client.set(f"{prefix}key", "value")
         assert client.get(f"{prefix}key") == b"value"
+
+
+@pytest.fixture
+def engine(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """A replacement for the client of the container engine."""
+    client = mock.Mock()
+    monkeypatch.setattr("testcontainers.core.container.DockerClient", lambda **options: client)
+    monkeypatch.setattr("testcontainers.core.container.Reaper", mock.Mock())
+    monkeypatch.setattr("testcontainers.core.container.DockerContainer.get_exposed_port", lambda self, port: 1234)
+    return client
+
+
+@pytest.mark.parametrize("name", ["postgres", "redis"])
+@pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
+def test_local_engine_publishes_on_loopback_only(engine: mock.Mock, name: str, host: str) -> None:
+    engine.get_connection_mode.return_value = ConnectionMode.docker_host
+    engine.host.return_value = host
+    with pytest_outbox._container(name) as url:
+        (bindings,) = convert_port_bindings(engine.create.call_args.kwargs["ports"]).values()
+        assert bindings == [{"HostIp": "127.0.0.1", "HostPort": ""}]
+        assert (urlsplit(url).hostname, urlsplit(url).port) == ("127.0.0.1", 1234)
+
+
+@pytest.mark.parametrize("name", ["postgres", "redis"])
+@pytest.mark.parametrize(
+    ("mode", "host"), [(ConnectionMode.docker_host, "engine.invalid"), (ConnectionMode.gateway_ip, "localhost")]
+)
+def test_other_engines_get_a_random_password(engine: mock.Mock, name: str, mode: ConnectionMode, host: str) -> None:
+    engine.get_connection_mode.return_value = mode
+    engine.host.return_value = host
+    engine.gateway_ip.return_value = "engine.invalid"
+    with pytest_outbox._container(name) as first, pytest_outbox._container(name) as second:
+        given, url = engine.create.call_args.kwargs, urlsplit(second)
+    assert list(given["ports"].values()) == [None]
+    assert url.hostname == "engine.invalid"
+    assert url.password != urlsplit(first).password
+    if name == "postgres":
+        assert given["environment"]["POSTGRES_PASSWORD"] == url.password
+    else:
+        assert given["command"] == f"valkey-server --requirepass {url.password}"
 
 
 @pytest.mark.docker
