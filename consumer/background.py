@@ -15,6 +15,7 @@ import psycopg
 
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
+from consumer.processing.event_loop import HandlerLoop, running_handlers
 from consumer.processing.joined.startup import default_settings
 from consumer.runtime.hosted import HostedWorker
 from consumer.runtime.monkey_patching import check_monkey_patching
@@ -48,7 +49,8 @@ class BackgroundServices:
     """Runs a relay and consumers in background threads for the duration of a ``with`` or ``async with`` block.
 
     It installs no signal handlers, does not configure logging and never exits the process. Leaving the block gives
-    running handlers ``drain_seconds`` to finish. An instance can be entered again afterwards.
+    running handlers ``drain_seconds`` to finish. An instance can be entered again afterwards. Under ``async with``,
+    async handlers and lifespans run on the caller's event loop.
 
     Args:
         consumers: The consumers to run, with one worker each.
@@ -113,7 +115,8 @@ class BackgroundServices:
         if not self._enabled:
             return self
         threads = self._prepare()
-        starting = asyncio.get_running_loop().run_in_executor(None, threads.start)
+        loop = asyncio.get_running_loop()
+        starting = loop.run_in_executor(None, threads.start, loop)
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -166,17 +169,20 @@ class _ServiceThreads:
         self._threads: list[threading.Thread] = []
         self._relay_started = threading.Event()
         self._lifecycle = threading.Lock()  # a cancelled entry shuts down while `start` is still running
-        self._checks = ExitStack()
+        self._cleanup = ExitStack()
         self.stopping = Stop()
         self.errors: list[BaseException] = []
 
-    def start(self) -> None:
+    def start(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Start the loops, and wait until each has checked its servers. After an error, nothing is left running."""
         try:
             with self._lifecycle:
                 self._check()
                 if not self.stopping.is_set():
-                    self._launch()
+                    if loop:
+                        self._cleanup.enter_context(running_handlers(loop))
+                    with HandlerLoop(loop).selected():
+                        self._launch()
         except BaseException:
             self.shut_down()
             raise
@@ -184,7 +190,7 @@ class _ServiceThreads:
     def shut_down(self) -> None:
         """Stop the loops. At the drain deadline, roll back the running handlers and release their deliveries."""
         self.stopping.set()
-        with self._lifecycle, self._checks:
+        with self._lifecycle, self._cleanup:
             for service in filter(None, (self._relay, *self._workers)):
                 service.stop()
             for hosted in self._workers:
@@ -218,7 +224,7 @@ class _ServiceThreads:
             _check_schema(settings, "consumer")
             checks.append((partial(examine_all, self._consumers, settings), settings.strict))
         for check, strict in checks:
-            self._checks.enter_context(startup_checks(check, strict=strict, stopping=self.stopping))
+            self._cleanup.enter_context(startup_checks(check, strict=strict, stopping=self.stopping))
 
     def _launch(self) -> None:
         if self._relay_settings:

@@ -36,6 +36,14 @@ groups:
           summary: "{{ $labels.loop }} on {{ $labels.instance }} is stalled"
           description: "Request /livez from the process to see the current operation and its duration."
 
+      - alert: OutboxHandlerSlow
+        expr: max by (job, instance, loop) (outbox_loop_operation_seconds{loop!="relay"}) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A handler of {{ $labels.loop }} on {{ $labels.instance }} has run for over 10 minutes"
+          description: "Request /livez from the process to see the handler and its event."
+
       - alert: OutboxBacklogOld
         expr: max by (topic) (outbox_backlog_seconds) > 60
         for: 2m

@@ -12,6 +12,7 @@ tests:
       - {series: 'outbox_server_up{server="redis"}', values: '1x60'}
       - {series: 'outbox_loop_progress_seconds{loop="worker-0"}', values: '0+60x60'}  # running a job that may take an hour
       - {series: 'outbox_loop_stands_still{loop="worker-0"}', values: '0x60'}
+      - {series: 'outbox_loop_operation_seconds{loop="worker-1"}', values: '0+60x9 0x50'}
       - {series: 'outbox_backlog_seconds{topic="payments"}', values: '0 0.2 0 0x60'}
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '0 0.2 0 0x60'}
       - {series: 'outbox_dead_letters{consumer="wallet", topic="payments"}', values: '0x60'}
@@ -27,6 +28,7 @@ tests:
       - {eval_time: 1h, alertname: OutboxServerAway}
       - {eval_time: 1h, alertname: OutboxRelayMissing}
       - {eval_time: 1h, alertname: OutboxLoopStandsStill}
+      - {eval_time: 10m, alertname: OutboxHandlerSlow}
       - {eval_time: 1h, alertname: OutboxBacklogOld}
       - {eval_time: 1h, alertname: OutboxStreamPaused}
       - {eval_time: 1h, alertname: OutboxGroupStill}
@@ -115,6 +117,7 @@ tests:
       - {series: 'outbox_server_up{server="postgresql", instance="a"}', values: '0x20'}
       - {series: 'outbox_server_up{server="postgresql", instance="b"}', values: '1x20'}  # reachable from one instance
       - {series: 'outbox_loop_stands_still{job="outbox-consumer", instance="a", loop="worker-0"}', values: '1x20'}
+      - {series: 'outbox_loop_operation_seconds{job="outbox-consumer", instance="a", loop="worker-0"}', values: '0+60x20'}
       - {series: 'outbox_backlog_seconds{topic="payments"}', values: '0+60x20'}
       - {series: 'outbox_stream_paused{stream="payments", reason="length"}', values: '1x20'}
       - {series: 'outbox_consumer_paused{consumer="wallet", reason="dead_letters"}', values: '1x20'}
@@ -145,6 +148,13 @@ tests:
             exp_annotations:
               summary: worker-0 on a is stalled
               description: Request /livez from the process to see the current operation and its duration.
+      - eval_time: 15m
+        alertname: OutboxHandlerSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: outbox-consumer, instance: a, loop: worker-0}
+            exp_annotations:
+              summary: A handler of worker-0 on a has run for over 10 minutes
+              description: Request /livez from the process to see the handler and its event.
       - eval_time: 15m
         alertname: OutboxBacklogOld
         exp_alerts:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
+import sys
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
@@ -14,7 +17,9 @@ from consumer.cli.options import Schema, load_settings
 from consumer.cli.reloading import run_with_reload
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
-from consumer.processing.joined.startup import default_settings, disconnect_before_fork
+from consumer.processing.joined.startup import default_settings
+from consumer.runtime.children import Load
+from consumer.runtime.forking import reset_signals_after_fork
 from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import draining
 from consumer.runtime.slots import allocate_slots, check_distinct
@@ -92,20 +97,54 @@ def run(
             split_target(target)
         run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], _drain_seconds())
         return
-    consumers = [load_or_report(target) for target in targets]
-    check_distinct(consumers)
-    settings = _load_settings(consumers, schema, strict, processes=processes, threads=threads, concurrency=concurrency)
-    if concurrency is None:
-        concurrency = max(settings.concurrency, settings.threads) if threads is None else threads
-    settings = settings.model_copy(update={"concurrency": concurrency})
-    install_console_handler(log_format, processes=settings.processes, threads=concurrency * len(consumers))
-    check_monkey_patching()
-    if settings.processes > 1:
-        _run_supervised(consumers, settings)
+    load = partial(
+        _load, targets, schema, strict, log_format, processes=processes, threads=threads, concurrency=concurrency
+    )
+    if (_processes_from_environment() if processes is None else processes) > 1:
+        names = _run_supervised(load, log_format)
     else:
+        consumers, settings = load(None)
+        if settings.processes > 1:  # the application has set the variable, and its import must not precede a fork
+            arguments = [*_forwarded_options(context), f"--processes={settings.processes}", *targets]
+            _replace_process("-P", "-m", "consumer", "run", *arguments)
         _run_in_process(consumers, settings)
-    for consumer in consumers:
-        _log.info("consumer %s stopped", consumer.name, extra={"action": "consumer_stopped"})
+        names = [consumer.name for consumer in consumers]
+    for name in names:
+        _log.info("consumer %s stopped", name, extra={"action": "consumer_stopped"})
+
+
+def _load(
+    targets: Sequence[str],
+    schema: str | None,
+    strict: bool,
+    log_format: LogFormat,
+    settings: ConsumerSettings | None,
+    **options: int | None,
+) -> tuple[list[Consumer], ConsumerSettings]:
+    """Import the application and prepare this process for its handlers. See `Load`."""
+    consumers = [load_or_report(target) for target in targets]
+    if settings is None:
+        install_console_handler(log_format)  # the import may have disabled our loggers
+        check_distinct(consumers)
+        check_monkey_patching()
+        settings = _load_settings(consumers, schema, strict, **options)
+        concurrency = options["concurrency"] or options["threads"] or max(settings.concurrency, settings.threads)
+        settings = settings.model_copy(update={"concurrency": concurrency})
+    install_console_handler(log_format, processes=settings.processes, threads=settings.concurrency * len(consumers))
+    reset_signals_after_fork()
+    return consumers, settings
+
+
+def _processes_from_environment() -> int:
+    """Return CONSUMER_PROCESSES before the application is imported. `_load` reports an invalid value."""
+    value = os.environ.get("CONSUMER_PROCESSES", "").strip()
+    return int(value) if value.isdecimal() else 1
+
+
+def _replace_process(*arguments: str) -> NoReturn:
+    """Start Python again with these arguments, under the same process ID."""
+    sys.stdout.flush()
+    os.execv(sys.executable, [sys.executable, *arguments])
 
 
 def _load_settings(
@@ -139,16 +178,17 @@ def _forwarded_options(context: typer.Context) -> Iterator[str]:
             yield parameter.opts[0] if value is True else f"{parameter.opts[0]}={value}"
 
 
-def _run_supervised(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
-    disconnect_before_fork(consumers)
-    supervisor = Supervisor(
-        consumers,
-        settings,
-        lambda: preflight_exit_code(lambda: examine_all(consumers, settings), strict=settings.strict),
-        create_metrics(settings),
-    )
+def _run_supervised(load: Load, log_format: LogFormat) -> list[str]:
+    """Return the names of the consumers that have run."""
+
+    def check(consumers: Sequence[Consumer], settings: ConsumerSettings) -> int:
+        return preflight_exit_code(partial(examine_all, consumers, settings), strict=settings.strict)
+
+    install_console_handler(log_format, processes=2)
+    supervisor = Supervisor(load, check, create_metrics)
     if code := supervisor.run():
         raise typer.Exit(code)
+    return supervisor.names
 
 
 def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
@@ -156,7 +196,9 @@ def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -
     worker = (
         Worker(consumers[0], settings, observer=metrics)
         if len(consumers) == 1
-        else WorkerPool(allocate_slots(consumers), settings, observer=metrics)
+        else WorkerPool(
+            consumers, allocate_slots([consumer.name for consumer in consumers]), settings, observer=metrics
+        )
     )
     with (
         monitored(settings, Health(worker.pulses, settings.standstill_seconds, settings.prefix), metrics),

@@ -9,10 +9,12 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
-from consumer.ledger.statements import Connection, execute
+from consumer.ledger.statements import Connection, execute, milliseconds
 
 #: The settings that handlers inherit from the application's engine.
 _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
+#: About the largest time-out that PostgreSQL accepts.
+_MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
 _IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
 
@@ -56,6 +58,15 @@ def set_local(connection: Connection, **settings: str) -> None:
     """Change settings until the transaction ends."""
     query = "SELECT set_config(name, value, true) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
     execute(connection, query, (list(settings), list(settings.values())))
+
+
+def limit_statements(seconds: float) -> str:
+    """Return SQL that sets statement_timeout for the transaction, unless the application has a shorter one."""
+    limit = f"'{milliseconds(min(seconds, _MAX_TIMEOUT_SECONDS))}ms'"
+    return f"""
+        SELECT set_config('statement_timeout', {limit}, true)
+        WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND {limit}
+    """
 
 
 def identify(connection: Connection) -> tuple[str, str]:

@@ -20,7 +20,8 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `direct_jobs`: checks and records jobs without a transaction.
 * `on_dead`: commits a dead letter together with the consumer's callback.
 * `invocation`, `without_transaction`, `calls`, `timeouts`: one handler call, its wrapper and its timeout.
-* `event_loop`, `async_calls`, `async_tasks`: the process's event loop, timeouts on it, and a handler's tasks.
+* `event_loop`, `async_calls`: the handlers' event loop, and timeouts on it.
+* `async_tasks`, `task_ownership`, `child_processes`: the tasks and processes that a handler starts.
 * `async_transaction`, `async_session`, `async_savepoints`, `suspension`: async handlers in a transaction.
 * `lifespan`: the consumer's start-up and shutdown code.
 * `sessions`, `text_statements`, `engine_settings`: the handler's Session, its fast path, and its inherited settings.

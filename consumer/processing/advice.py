@@ -6,8 +6,8 @@ from typing import Final
 
 _OTHER_LOOP: Final = (
     "the handler used an async client, engine or lock that belongs to another event loop, such as FastAPI's. Async "
-    "handlers have their own loop: create their clients in Consumer.lifespan, and pass your engine as "
-    "Consumer(database=…)"
+    "handlers use the application's loop only under `async with BackgroundServices(…)`. Otherwise, create their "
+    "clients in Consumer.lifespan, and pass your engine as Consumer(database=…)"
 )
 _NO_APP_CONTEXT: Final = (
     "the handler needs a Flask app context. With Flask-SQLAlchemy, pass Consumer(database=db); without that, "

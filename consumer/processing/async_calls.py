@@ -14,10 +14,13 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from typing import Any
 
 from consumer.processing import timeouts
-from consumer.processing.event_loop import task_factory
+from consumer.processing.calls import copy_decimal_context
+from consumer.processing.child_processes import ChildProcesses
+from consumer.processing.event_loop import selected_loop, task_factory
 
 #: A step that lasts this long after the deadline is blocking the loop. Shorter ones may be a shared client's cleanup.
 _BLOCKING_SECONDS = 0.1
@@ -32,7 +35,7 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
         owned: It must end with the call: the application started it, or it has used the handler's Session.
     """
 
-    owned = True
+    owned = is_tracked = True
 
     def __init__(self, call: AsyncCall, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._call, self._coroutine = call, coroutine
@@ -90,6 +93,7 @@ class AsyncCall:
         self.thread = self.step_count = 0
         self.expired = self.ended = self._cancelled = False
         self.lock = threading.Lock()
+        self._processes = ChildProcesses()
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await the coroutine in the current task.
@@ -101,10 +105,13 @@ class AsyncCall:
         assert task is not None
         self._task, self.loop = task, task.get_loop()
         token, cause = task_factory.set(self._create_task), None
+        copy_decimal_context()
+        (calls := selected_loop().calls).add(self)
         if self.timeout_seconds is not None:
             _watchdog.add(self)
         try:
-            result = await self._steps(coroutine)
+            with self._processes:
+                result = await self._steps(coroutine)
         except BaseException as error:
             if not self.expired:
                 raise
@@ -112,6 +119,7 @@ class AsyncCall:
         finally:
             with self.lock:
                 self.ended = True
+            calls.discard(self)
             _watchdog.calls.discard(self)
             task_factory.reset(token)
             if self._cancelled:
@@ -123,7 +131,13 @@ class AsyncCall:
     def expire(self) -> None:
         """Mark the call as timed out and cancel its task. The watchdog calls this at the deadline, holding `lock`."""
         self.expired = True
-        self.loop.call_soon_threadsafe(self._cancel)
+        self.cancel()
+
+    def cancel(self) -> None:
+        """From another thread: cancel the call's task, and kill the processes that it has started."""
+        with suppress(RuntimeError):  # the application has closed its loop
+            self.loop.call_soon_threadsafe(self._cancel)
+        self._processes.kill()
 
     def _cancel(self) -> None:
         self._cancelled = not self.ended and self._task.cancel()
@@ -131,9 +145,9 @@ class AsyncCall:
     def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> TrackedSteps:
         return TrackedSteps(self, coroutine)
 
-    def _create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    def _create_task(self, create: Callable[[Any], asyncio.Task[Any]], coroutine: Any) -> asyncio.Task[Any]:
         is_tracked = not self.ended and asyncio.iscoroutine(coroutine)
-        return asyncio.Task(TrackedSteps(self, coroutine) if is_tracked else coroutine, **options)
+        return create(TrackedSteps(self, coroutine) if is_tracked else coroutine)
 
 
 class _Enforcement:
@@ -162,7 +176,8 @@ class _Enforcement:
         self._checked_at = now
         if self._loop_responded:
             self._loop_responded = False
-            call.loop.call_soon_threadsafe(self._respond)
+            with suppress(RuntimeError):  # the application has closed its loop
+                call.loop.call_soon_threadsafe(self._respond)
         if self._grace_left <= 0:
             self._grace_left = math.inf
             timeouts.call_hook(call.overdue)

@@ -5,21 +5,19 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from types import FrameType
 from typing import Any, TypeVar
 
 from consumer.handlers import Registered
 from consumer.processing import timeouts
 from consumer.processing.async_calls import AsyncCall, TrackedSteps
 from consumer.processing.event_loop import has_ready_callbacks
+from consumer.processing.task_ownership import belongs_to_call
 from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
 
 #: Time allowed for a handler's leftover tasks to finish once they are cancelled.
 _CANCEL_SECONDS = 5.0
-#: Packages that start tasks on behalf of their caller.
-_TASK_PACKAGES = sys.stdlib_module_names | {"anyio"}
 
 timeouts.never_interrupt(__file__)
 
@@ -69,25 +67,12 @@ class OwningCall(AsyncCall):
     def _task_steps(self, coroutine: Coroutine[Any, Any, Any]) -> TrackedSteps:
         return TrackedSteps(self, coroutine)
 
-    def _create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    def _create_task(self, create: Callable[[Any], asyncio.Task[Any]], coroutine: Any) -> asyncio.Task[Any]:
         if self.ended or not asyncio.iscoroutine(coroutine):
-            return asyncio.Task(coroutine, **options)
+            return create(coroutine)
         steps = self._task_steps(coroutine)
-        steps.owned = self._is_application(sys._getframe(1))
-        task = asyncio.Task(steps, **options)
+        steps.owned = belongs_to_call(coroutine, sys._getframe(1), self._package)
+        task = create(steps)
         self._tasks[task] = steps
         task.add_done_callback(self._tasks.pop)
         return task
-
-    def _is_application(self, frame: FrameType | None) -> bool:
-        """Return whether the application is starting a task, and not a library that may share it between handlers."""
-        while frame is not None:
-            module = str(frame.f_globals.get("__name__"))
-            package = module.partition(".")[0]
-            if module == "consumer.processing.event_loop" or (package in _TASK_PACKAGES and package != self._package):
-                frame = frame.f_back
-                continue
-            return package == self._package or not any(
-                directory in frame.f_code.co_filename for directory in ("/site-packages/", "/dist-packages/")
-            )
-        return False

@@ -27,7 +27,7 @@ from consumer.processing import driver_lock, sessions, timeouts
 from consumer.processing.async_savepoints import SavepointTracker
 from consumer.processing.async_tasks import OwningCall
 from consumer.processing.calls import Contained
-from consumer.processing.event_loop import is_on_loop, process_loop, run_in_this_thread
+from consumer.processing.event_loop import handler_loop, is_on_loop, run_in_this_thread
 from consumer.processing.suspension import SuspendableSteps
 from outbox.errors import HandlerMisuse
 
@@ -138,7 +138,7 @@ class TransactionCall(OwningCall):
             raw.wait = partial(self._wait, raw.wait)
         session.flush = partial(self._flush, session.flush)
         try:
-            task = asyncio.run_coroutine_threadsafe(main(), process_loop())
+            task = asyncio.run_coroutine_threadsafe(main(), handler_loop())
             try:
                 self._perform_requests()
             except KeyboardInterrupt:

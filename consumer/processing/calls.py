@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import contextvars
+import decimal
 import inspect
 import os
-from collections.abc import Callable
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import FrozenInstanceError, is_dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy
 from psycopg import sql
 
 from consumer.handlers.table import Wrapper
+from consumer.processing import django_orm
 from consumer.processing.errors import brief
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import encode_json
 from outbox.errors import HandlerMisuse
 
-_T = TypeVar("_T")
 _MAX_RESULT_BYTES = 64 << 10
 
 
@@ -70,9 +70,18 @@ class Wrapped:
                 raise
 
 
-def in_own_context(work: Callable[[], _T]) -> _T:
-    """Call `work` in a copy of the context, so that variables that a wrapper sets cannot reach the next event."""
-    return contextvars.copy_context().run(work)
+def own_context() -> contextvars.Context:
+    """Return a copy of the current context for one call, so that the variables it sets cannot reach the next."""
+    if django_orm.is_configured():
+        django_orm.create_caches()
+    context = contextvars.copy_context()
+    context.run(copy_decimal_context)
+    return context
+
+
+def copy_decimal_context() -> None:
+    """Copy the one context variable that programs change in place, as in ``getcontext().prec = 4``."""
+    decimal.setcontext(decimal.getcontext().copy())
 
 
 def encode_result(result: object) -> JobResult:

@@ -14,7 +14,7 @@ import psycopg
 
 from consumer.handlers import Consumer
 from consumer.processing import errors
-from consumer.processing.event_loop import process_loop
+from consumer.processing.event_loop import handler_loop
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import DUPLICATE, Cause, Failure, Item
 from consumer.processing.transactions import Transactions
@@ -66,7 +66,7 @@ class DirectCaller:
         assert item.handler is not None
         assert item.event is not None
         if item.handler.asynchronous:
-            asyncio.run_coroutine_threadsafe(self.call_async(item, listener), process_loop()).result()
+            asyncio.run_coroutine_threadsafe(self.call_async(item, listener), handler_loop()).result()
             return
         listener([item])
         try:
@@ -79,7 +79,7 @@ class DirectCaller:
         item.was_called = True
 
     async def call_async(self, item: Item, listener: CallListener) -> None:
-        """Call an async handler. Runs on the process's event loop."""
+        """Call an async handler. Runs on the handlers' event loop."""
         assert item.handler is not None
         assert item.event is not None
         listener([item])

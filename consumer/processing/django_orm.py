@@ -11,6 +11,7 @@ import logging
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
@@ -51,6 +52,15 @@ _opened: ContextVar[list[object]] = ContextVar("django_connections")
 def is_configured() -> bool:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)  # another thread may be importing it
     return settings is not None and bool(settings.configured)
+
+
+def create_caches() -> None:
+    """Create the cache clients in this thread's context. In a call's own, each call would open new connections."""
+    from django.core.cache import caches
+
+    for alias in caches:
+        with suppress(Exception):  # a handler that uses this cache gets the error
+            caches[alias]
 
 
 class RequestCycle:

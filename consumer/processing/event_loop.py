@@ -1,4 +1,4 @@
-"""The process's event loop, which runs in a daemon thread and serves all workers and consumers."""
+"""The event loop of async handlers: the process's own, in a daemon thread, or one that the application runs."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import logging
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
@@ -19,17 +21,59 @@ _T = TypeVar("_T")
 #: Threads for `asyncio.to_thread` and name resolution, started on demand. asyncio's default, CPUs + 4, would limit the
 #: concurrency of all handlers.
 _EXECUTOR_THREADS = 256
+#: Time for cancelled calls to clean up, and the poll interval of that wait.
+_CANCEL_SECONDS, _POLL_SECONDS = 2.0, 0.01
 
-#: Creates the tasks that start in the current context, in place of `asyncio.Task`.
-task_factory: contextvars.ContextVar[Callable[..., asyncio.Task[Any]]] = contextvars.ContextVar(
-    "task_factory", default=asyncio.Task
+#: Creates the tasks that start in the current context. It gets the loop's own task factory and the coroutine.
+task_factory: contextvars.ContextVar[Callable[[Callable[[Any], asyncio.Task[Any]], Any], asyncio.Task[Any]] | None] = (
+    contextvars.ContextVar("task_factory", default=None)
 )
+
+
+class _Call(Protocol):
+    def cancel(self) -> None: ...
+
+
+class HandlerLoop:
+    """One worker's use of an event loop.
+
+    Args:
+        application: The application's loop, inside `running_handlers`. Default: the process's own.
+
+    Attributes:
+        calls: The worker's running async calls.
+    """
+
+    def __init__(self, application: asyncio.AbstractEventLoop | None = None) -> None:
+        self.application = application
+        self.calls: set[_Call] = set()
+
+    @contextmanager
+    def selected(self) -> Iterator[None]:
+        """A context in which handlers use this loop."""
+        token = _selected.set(self)
+        try:
+            yield
+        finally:
+            _selected.reset(token)
+
+    def cancel_calls(self) -> None:
+        """From another thread: cancel the running calls, and wait briefly for them to end."""
+        cancelled, deadline = set[_Call](), time.monotonic() + _CANCEL_SECONDS
+        while (calls := self.calls.copy()) and time.monotonic() < deadline:
+            for call in calls - cancelled:
+                call.cancel()
+            cancelled |= calls
+            threading.Event().wait(_POLL_SECONDS)  # time.sleep fails under libfaketime
+
+
+_selected = contextvars.ContextVar("handler_loop", default=HandlerLoop())  # noqa: B039 - for calls without a worker
 
 
 class _LoopThread:
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.loop.set_task_factory(_create_task)
+        self.loop.set_task_factory(partial(_create_task, None))
         self.loop.set_default_executor(ThreadPoolExecutor(_EXECUTOR_THREADS, "asyncio"))
         self._borrowers: queue.SimpleQueue[tuple[threading.Event, threading.Event]] = queue.SimpleQueue()
         self._borrowing = threading.Lock()
@@ -66,21 +110,49 @@ class _LoopThread:
 
 _lock = threading.Lock()
 _current: _LoopThread | None = None
+_application_loops: list[asyncio.AbstractEventLoop] = []
 #: Loops inherited through a fork. Finalizing one would remove descriptors from the parent's selector.
 _inherited: list[_LoopThread | None] = []
 
 
-def process_loop() -> asyncio.AbstractEventLoop:
-    """Return this process's event loop, starting it on first use. It runs until the process exits."""
-    return _loop_thread().loop
+def selected_loop() -> HandlerLoop:
+    return _selected.get()
+
+
+def handler_loop() -> asyncio.AbstractEventLoop:
+    """Return the selected event loop. The process's own starts on first use, and runs until the process exits."""
+    return _selected.get().application or _loop_thread().loop
+
+
+@contextmanager
+def running_handlers(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """A context in which an application's loop can run handlers, whose tasks must be tracked."""
+    previous, ours = loop.get_task_factory(), partial(_create_task, loop.get_task_factory())
+    loop.set_task_factory(ours)
+    _application_loops.append(loop)
+    try:
+        yield
+    finally:
+        _application_loops.remove(loop)
+        if loop.get_task_factory() is ours:  # otherwise a later factory still calls it
+            loop.set_task_factory(previous)
 
 
 def is_on_loop() -> bool:
-    """Return whether the calling thread is running the process's event loop."""
+    """Return whether the calling thread is running an event loop that runs handlers."""
+    return is_on_own_loop() or _running_loop() in _application_loops
+
+
+def is_on_own_loop() -> bool:
+    """Return whether the calling thread is running the process's own event loop."""
+    return _current is not None and _running_loop() is _current.loop
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
     try:
-        return _current is not None and asyncio.get_running_loop() is _current.loop
+        return asyncio.get_running_loop()
     except RuntimeError:
-        return False
+        return None
 
 
 def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:
@@ -90,7 +162,7 @@ def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:
 
 def run_on_loop(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the loop, in a copy of the current context, and wait for its result."""
-    return asyncio.run_coroutine_threadsafe(coroutine, process_loop()).result()
+    return asyncio.run_coroutine_threadsafe(coroutine, handler_loop()).result()
 
 
 def run_in_this_thread(coroutine: Coroutine[Any, Any, _T]) -> _T:
@@ -107,16 +179,21 @@ def _loop_thread() -> _LoopThread:
     return _current
 
 
-def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+def _create_task(previous: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+    def create(tracked: Any) -> Any:
+        return previous(loop, tracked, **options) if previous else asyncio.Task(tracked, loop=loop, **options)
+
     context = options.get("context")
-    create = task_factory.get() if context is None else context.get(task_factory, asyncio.Task)
-    return create(coroutine, loop=loop, **options)
+    factory = task_factory.get() if context is None else context.get(task_factory)
+    is_nested = getattr(coroutine, "is_tracked", False) is True  # two services may share an application's loop
+    return factory(create, coroutine) if factory and not is_nested else create(coroutine)
 
 
 def _reset_after_fork() -> None:
     global _current, _lock
     _inherited.append(_current)
     _current, _lock = None, threading.Lock()
+    _selected.set(HandlerLoop())
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

@@ -14,7 +14,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer, Execute, Registered
 from consumer.processing import sessions, timeouts
-from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
+from consumer.processing.calls import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from consumer.processing.django_orm import Aliases, DjangoScope
 from consumer.processing.event_loop import run_on_loop
 from consumer.processing.flask_sessions import refuse_lost_work
@@ -54,7 +54,7 @@ class Invocation:
         self._session: sessions.HandlerSession | None = None
         # The time-out and the wrapper must cover the statement.
         self._may_defer = may_defer and handler.timeout_seconds is None and handler.around is None
-        self._hook_context: contextvars.Context | None = None
+        self._hook_context = contextvars.Context()  # replaced by the call's
 
     @property
     def deferred(self) -> Statement | None:
@@ -83,8 +83,11 @@ class Invocation:
             HandlerMisuse: It ended or aborted the transaction, left work running, or tried to exit the process.
             Exception: Anything that the handler raised.
         """
-        handler, scoped = self._handler, self._handler.session.scoped
-        self._overdue = overdue
+        self._overdue, self._hook_context = overdue, own_context()
+        return self._hook_context.run(self._run, events, is_job)
+
+    def _run(self, events: Sequence[Envelope], is_job: bool) -> JobResult:
+        handler, scoped, overdue = self._handler, self._handler.session.scoped, self._overdue
         if not handler.transactional:
             if handler.asynchronous:
                 return run_on_loop(call_without_transaction_async(handler, events[0], overdue))
@@ -97,9 +100,7 @@ class Invocation:
             if scoped or handler.around or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
             with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():
-                if handler.around:
-                    return in_own_context(partial(self._call_wrapped, argument, is_job))
-                return self._call(argument, is_job)
+                return self._call_wrapped(argument, is_job) if handler.around else self._call(argument, is_job)
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
@@ -115,7 +116,7 @@ class Invocation:
         for hook in hooks:
             try:
                 with Contained():
-                    self._hook_context.run(hook) if self._hook_context else hook()
+                    self._hook_context.run(hook)
             except Exception as error:
                 errors.append(error)
         return errors

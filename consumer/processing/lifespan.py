@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from consumer.handlers import Consumer
 from consumer.processing.errors import brief
-from consumer.processing.event_loop import process_loop
+from consumer.processing.event_loop import handler_loop
 from outbox.errors import SettingsError
 
 _log = logging.getLogger("consumer.worker")
@@ -81,11 +81,11 @@ class _Lifespan:
         if user not in self._users:  # do not wait for another worker's start-up
             return
         with self._lock:
-            self._users.discard(user)
-            if self._running and not self._users:
+            if self._running and self._users == {user}:
                 running, self._running = self._running, None
                 if error := running.stop():
                     _log_failure(consumer, error)
+            self._users.discard(user)  # last, so that a release from another thread waits for the end
 
 
 def _log_failure(consumer: Consumer, error: BaseException) -> None:
@@ -134,7 +134,8 @@ class _AsyncContext:
         self._stopping = asyncio.Event()
         self.ended: Future[BaseException | None] = Future()
         started: Future[BaseException | None] = Future()
-        self._task = asyncio.run_coroutine_threadsafe(self._run(manager, started), process_loop())
+        self._loop = handler_loop()
+        self._task = asyncio.run_coroutine_threadsafe(self._run(manager, started), self._loop)
         try:
             error = started.result()
         except KeyboardInterrupt:
@@ -154,7 +155,8 @@ class _AsyncContext:
             self.ended.set_result(None)
 
     def stop(self) -> BaseException | None:
-        process_loop().call_soon_threadsafe(self._stopping.set)
+        if not self.ended.done():  # an application cancels every task before it closes its loop
+            self._loop.call_soon_threadsafe(self._stopping.set)
         return self.ended.result()
 
 

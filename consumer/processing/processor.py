@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
-import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +16,7 @@ from consumer.ledger import Connection, LeasedRetry, Ledger
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import summarize_failures
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
+from consumer.processing.child_processes import exit_after, exit_now
 from consumer.processing.direct_jobs import DirectCaller, skip_duplicates
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.invocation import check_thread
@@ -297,9 +296,7 @@ class Processor:
     def _exit_overdue(self, items: Sequence[Item]) -> None:
         """Record the failure of a handler that cannot be interrupted, and exit. Runs in the time-out thread."""
         if self._on_overdue is None:
-            deadline = threading.Timer(_EXIT_SECONDS, os._exit, (OVERDUE,))  # the handler may hold the logging lock
-            deadline.daemon = True
-            deadline.start()
+            exit_after(_EXIT_SECONDS, OVERDUE)  # the handler may hold the logging lock
         try:
             self.reporter.overdue(items[0], None if self._on_overdue else OVERDUE)
             self.abort()  # releases the ledger row
@@ -313,5 +310,5 @@ class Processor:
             self.reporter.failure_not_written(items[0], error)
         finally:
             if self._on_overdue is None:
-                os._exit(OVERDUE)
+                exit_now(OVERDUE)
             self._on_overdue()

@@ -1,8 +1,8 @@
 """Enforce handler timeouts.
 
-At the deadline, a watchdog thread cancels the running PostgreSQL statement and raises `_Interrupt` in the worker
-thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the `overdue` callback handles that
-case. `async_calls` applies the same steps to async handlers.
+At the deadline, a watchdog thread cancels the running PostgreSQL statement, kills the call's child processes and raises
+`_Interrupt` in the worker thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the
+`overdue` callback handles that case. `async_calls` applies the same steps to async handlers.
 
 `_Interrupt` can arrive between any two bytecode instructions, which requires three precautions:
 
@@ -24,6 +24,7 @@ import logging
 import math
 import os
 import queue
+import selectors
 import sys
 import threading
 import time
@@ -37,6 +38,7 @@ import psycopg
 import sqlalchemy
 from psycopg.pq import TransactionStatus
 
+from consumer.processing.child_processes import ChildProcesses
 from outbox.errors import HandlerTimeout
 
 _log = logging.getLogger("consumer.timeouts")
@@ -52,6 +54,8 @@ _RELEASE_POLL_SECONDS = 0.001
 _CANCEL_SECONDS = 2.0
 #: Minimum time for a handler to exit after its deadline.
 _GRACE_SECONDS = 5.0
+#: Separates the deadline, the server's limit on a statement and the end of the grace period.
+_MARGIN_SECONDS = 0.5
 #: Maximum depth searched in an exception chain.
 _MAX_CHAINED_ERRORS = 100
 #: In these versions, garbage collection while inspecting other threads can deadlock the process
@@ -69,7 +73,6 @@ _uninterruptible_files = [
     __file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
     str(Path(os.__file__).parent / "asyncio") + os.sep,
-    str(Path(os.__file__).parent / "selectors.py"),
     "<frozen importlib",
 ]
 _UNINTERRUPTIBLE_FUNCTIONS = frozenset(
@@ -96,6 +99,7 @@ class _TimedCall:
     deadline: float
     raw: object
     overdue: Callable[[], object]
+    processes: ChildProcesses = field(default_factory=ChildProcesses)
     winner: dict[str, str] = field(default_factory=dict)
     ended: bool = False
     released: bool = False
@@ -125,7 +129,7 @@ class HandlerWatchdog:
         Args:
             seconds: The timeout.
             raw: The connection that `work` uses.
-            overdue: Called by the watchdog if `work` continues for another `seconds` (at least 5).
+            overdue: Called by the watchdog if `work` continues for another `grace_seconds`.
             deadline: By `time.monotonic`, if part of `seconds` has already been used.
 
         Raises:
@@ -136,6 +140,10 @@ class HandlerWatchdog:
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
         call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, overdue)
+        with call.processes:
+            return self._run(work, call)
+
+    def _run(self, work: Callable[[], T], call: _TimedCall) -> T:
         # _Interrupt can arrive anywhere in this block, but infrequently, and never after _end has completed.
         try:
             try:
@@ -151,10 +159,10 @@ class HandlerWatchdog:
         except BaseException as error:
             self._end_despite_interrupts(call)
             if "time" in call.winner.values():
-                raise timeout_error(seconds) from error
+                raise timeout_error(call.seconds) from error
             raise
         if "time" in call.winner.values():
-            raise timeout_error(seconds)
+            raise timeout_error(call.seconds)
         return result
 
     @property
@@ -215,15 +223,20 @@ class HandlerWatchdog:
             return
         try:
             overdue_at, interrupt_at = time.monotonic() + grace_seconds(call.seconds), 0.0
+            has_killed = False
             while not call.ended:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
                 if time.monotonic() >= interrupt_at and interrupt(self._worker):
                     interrupt_at = time.monotonic() + REPEAT_SECONDS
+                if not (has_killed and _is_handling_interrupt(self._worker)):  # its clean-up may start processes
+                    has_killed = True
+                    call.processes.kill()
                 cancel_statement(call.raw)
                 self._sleep(TICK_SECONDS)
                 if time.monotonic() >= overdue_at and not call.ended:
                     overdue_at = math.inf
                     call_hook(call.overdue)
+            call.processes.kill()
         finally:
             call.released = True
 
@@ -298,8 +311,13 @@ def timeout_error(seconds: float) -> HandlerTimeout:
 
 
 def grace_seconds(timeout_seconds: float) -> float:
-    """Return the time that a handler has to exit after its deadline."""
-    return max(timeout_seconds, _GRACE_SECONDS)
+    """Return the time that a handler has to exit after its deadline. It outlasts a last `statement_seconds`."""
+    return max(statement_seconds(timeout_seconds) + _MARGIN_SECONDS, _GRACE_SECONDS)
+
+
+def statement_seconds(timeout_seconds: float) -> float:
+    """Return the statement_timeout that ends a statement after the deadline, if a proxy drops the cancel request."""
+    return timeout_seconds + _MARGIN_SECONDS
 
 
 def cancel_statement(raw: object) -> None:
@@ -348,6 +366,8 @@ def _inspect_threads(inspect: Callable[[], T]) -> T:
 
 def _is_uninterruptible(frame: FrameType) -> bool:
     """Return whether an asynchronous exception in this frame could corrupt state or be discarded."""
+    if frame.f_code.co_filename == selectors.__file__ and frame.f_back:  # it waits for its caller
+        return _is_uninterruptible(frame.f_back)
     if frame.f_code.co_name in _UNINTERRUPTIBLE_FUNCTIONS or frame.f_code.co_filename.startswith(
         tuple(_uninterruptible_files)
     ):

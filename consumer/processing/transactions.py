@@ -22,7 +22,9 @@ from psycopg.pq.abc import PGcancelConn, PGresult
 from consumer.handlers import Registered
 from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.processed import Claim
-from consumer.ledger.session import is_changed, set_local
+from consumer.ledger.session import is_changed, limit_statements, set_local
+from consumer.ledger.statements import execute
+from consumer.processing import timeouts
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.django_orm import Aliases, AliasFinder
 from consumer.processing.engine_settings import EngineSettings, read_engine_settings
@@ -74,6 +76,7 @@ class Transactions:
         self._django: Aliases | None = None
         # The unit whose transaction the last commit began, and the result of its ledger insert.
         self._begun: tuple[Unit, PGresult | psycopg.Error] | None = None
+        self._is_limited = False  # the transaction's opening included `statement_limit`
         self._aborted = self.is_reused = False
 
     @property
@@ -90,12 +93,12 @@ class Transactions:
         if self._begun and self._begun[0] is not unit:
             self.rollback()
         self.is_reused = _USED in self._connect().info
-        begun, self._begun = self._begun, None
+        begun, self._begun, self._is_limited = self._begun, None, False
         if begun and self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
             reply = begun[1]
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
-            reply = error or results[-1]
+            reply = error or results[1]
         elif not any(item.is_runnable or item.on_dead for item in unit):  # only handlers need their own isolation level
             _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
             if error:
@@ -105,6 +108,7 @@ class Transactions:
             return None  # psycopg sends BEGIN before the first statement
         if isinstance(reply, psycopg.Error):
             raise reply
+        self._is_limited = True
         return ClaimResult(reply.get_value(0, 0)) if reply.ntuples else ClaimResult.DUPLICATE
 
     def invocation(self, handler: Registered) -> Invocation:
@@ -114,6 +118,9 @@ class Transactions:
         connection.info[_USED] = True
         if self._settings.local:
             set_local(self.raw, **self._settings.local)
+        if self._settings.local or not self._is_limited:
+            for limit in statement_limit(handler):
+                execute(self.raw, limit)
         connection.begin()
         return Invocation(handler, connection, self.raw, self._django, may_defer=True)
 
@@ -135,7 +142,7 @@ class Transactions:
         if error and len(results) < len(closing):
             raise error
         if following and opening and not self.raw.closed:
-            self._begun = following, error or results[-1]
+            self._begun = following, error or results[len(closing) + 1]
 
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
@@ -268,8 +275,9 @@ class Transactions:
 
     def _opening(self, unit: Unit) -> list[Statement]:
         claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        limit = [Statement(text.encode()) for text in statement_limit(unit[0].handler)]
         try:
-            return [self._begin, self._encode(*claim)] if claim else []
+            return [self._begin, self._encode(*claim), *limit] if claim else []
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
 
@@ -286,6 +294,12 @@ def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Claim | 
     if key := item.ordering_key:
         return ledger.processed.claim_keyed(item.event.id, key, lock_seconds)
     return ledger.processed.claim_one(item.event.id, item.entity, item.version, lock_seconds)
+
+
+def statement_limit(handler: Registered | None) -> list[str]:
+    """Return the statement that backs up the handler's time-out on the server, if it has one."""
+    seconds = handler and handler.timeout_seconds
+    return [limit_statements(timeouts.statement_seconds(seconds))] if seconds else []
 
 
 def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, cast
@@ -10,7 +10,7 @@ from typing import Any, cast
 from consumer.handlers import Execute, Registered
 from consumer.processing import django_orm, timeouts
 from consumer.processing.async_calls import AsyncCall
-from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
+from consumer.processing.calls import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
@@ -34,7 +34,7 @@ def call_without_transaction(handler: Registered, event: Envelope, overdue: Call
             return _result(timeouts.within(handler.timeout_seconds, work, None, overdue))
 
     with Contained(), django_orm.RequestCycle() if django_orm.is_configured() else nullcontext():
-        return in_own_context(call) if handler.around else call()
+        return own_context().run(call)
 
 
 async def call_without_transaction_async(
@@ -42,7 +42,7 @@ async def call_without_transaction_async(
 ) -> JobResult:
     """The equivalent of `call_without_transaction` for an async handler.
 
-    Await it on the process's event loop, in a task of its own: the task isolates context variables, and a time-out
+    Await it on the handlers' event loop, in a task of its own: the task isolates context variables, and a time-out
     cancels it. Any other cancellation raises HandlerMisuse.
     """
     with Contained(keyboard_interrupt=True):
@@ -54,9 +54,7 @@ async def call_without_transaction_async(
 async def _call_async(handler: Registered, event: Envelope, overdue: Callable[[], object]) -> JobResult:
     with Wrapped(handler.around, event, None) if handler.around else nullcontext(), Contained():
         work = cast(Coroutine[Any, Any, object], handler.function(event))
-        seconds = handler.timeout_seconds
-        timed: Awaitable[object] = work if seconds is None else AsyncCall(seconds, overdue).run(work)
-        return _result(await timed)
+        return _result(await AsyncCall(handler.timeout_seconds, overdue).run(work))
 
 
 def _result(result: object) -> JobResult:

@@ -2,7 +2,7 @@
 
 - `threads`: a pool of workers in one process.
 - `slots`: each consumer's shared state and crash records.
-- `supervisor`, `forking`: start and replace worker processes.
+- `supervisor`, `forking`, `children`: start and replace worker processes.
 - `forwarding`: send their measurements to the process that serves metrics.
 - `hosted`: a worker inside an application's process.
 - `shutdown`: the drain deadline.

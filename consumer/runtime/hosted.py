@@ -6,6 +6,7 @@ import logging
 import threading
 
 from consumer.handlers import Consumer
+from consumer.processing.event_loop import selected_loop
 from consumer.runtime.shutdown import try_release
 from consumer.runtime.threads import with_unique_name
 from consumer.settings import ConsumerSettings
@@ -29,7 +30,7 @@ class HostedWorker:
         self, consumer: Consumer, settings: ConsumerSettings, observer: Observer | None, suspect_lock: threading.Lock
     ) -> None:
         self._consumer, self._settings, self._observer, self._suspect_lock = consumer, settings, observer, suspect_lock
-        self._replacing = threading.Lock()
+        self._loop, self._replacing = selected_loop(), threading.Lock()
         self._stopped = self.is_blocked = False
         self.worker = self._create()
 
@@ -59,13 +60,14 @@ class HostedWorker:
             self.worker.stop()
 
     def _create(self) -> Worker:
-        return Worker(
-            self._consumer,
-            with_unique_name(self._settings),
-            observer=self._observer,
-            suspect_lock=self._suspect_lock,
-            on_overdue=self._abandon,
-        )
+        with self._loop.selected():
+            return Worker(
+                self._consumer,
+                with_unique_name(self._settings),
+                observer=self._observer,
+                suspect_lock=self._suspect_lock,
+                on_overdue=self._abandon,
+            )
 
     def _abandon(self) -> None:
         worker, self.is_blocked = self.worker, True

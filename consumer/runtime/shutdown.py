@@ -1,21 +1,21 @@
 """Graceful shutdown, limited to ``CONSUMER_DRAIN_SECONDS``.
 
 A handler cannot be interrupted in C code (a query, request or sleep). At the deadline, another thread therefore closes
-the PostgreSQL connection to roll back the open transaction, releases the deliveries and exits. The next worker finds
-committed events in the ledger, including one whose COMMIT was in flight.
+the PostgreSQL connection to roll back the open transaction, cancels async handlers, releases the deliveries and exits.
+The next worker finds committed events in the ledger, including one whose COMMIT was in flight.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from consumer.processing.child_processes import exit_after, exit_now
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
 
@@ -23,8 +23,10 @@ _log = logging.getLogger("consumer.drain")
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
-#: Time allowed for releasing deliveries after the deadline.
+#: Time allowed after the deadline for cancelled handlers, releasing deliveries and the lifespan's end.
 RELEASE_SECONDS = 5.0
+#: Time for an abandoned worker to return, if its handlers have ended.
+_RETURN_SECONDS = 0.5
 
 
 @contextlib.contextmanager
@@ -55,11 +57,10 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
             EXIT_CODE,
             extra={"action": "drain_expired"},
         )
-        exit_timer = threading.Timer(RELEASE_SECONDS, os._exit, [EXIT_CODE])
-        exit_timer.daemon = True
-        exit_timer.start()
+        exit_after(RELEASE_SECONDS, EXIT_CODE)
         try_release(worker.abandon)
-        os._exit(EXIT_CODE)
+        if not finished.wait(_RETURN_SECONDS):
+            exit_now(EXIT_CODE)
 
     watchdog = threading.Thread(target=watch, name="drain", daemon=True)
     watchdog.start()
@@ -69,7 +70,8 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
         finished.set()
         requests.put(None)
         if expired.is_set():
-            watchdog.join()  # that thread sets the exit code
+            watchdog.join()
+            raise SystemExit(EXIT_CODE)  # every handler has ended, so the interpreter can clean up
 
 
 def try_release(release: Callable[[], None]) -> None:

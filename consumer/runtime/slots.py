@@ -21,7 +21,7 @@ class ConsumerSlot:
         crashes: Crash records of previous workers that have not been recovered yet.
     """
 
-    consumer: Consumer
+    name: str
     state: WorkerState
     crashes: list[CrashRecord] = field(default_factory=list)
 
@@ -35,9 +35,9 @@ def check_distinct(consumers: Sequence[Consumer]) -> None:
             )
 
 
-def allocate_slots(consumers: Sequence[Consumer]) -> list[ConsumerSlot]:
-    """Create the slots of one process."""
-    return list(map(ConsumerSlot, consumers, allocate_states(len(consumers))))
+def allocate_slots(names: Sequence[str]) -> list[ConsumerSlot]:
+    """Create the slots of one process, for the consumers with these names."""
+    return list(map(ConsumerSlot, names, allocate_states(len(names))))
 
 
 def record_crash(slots: Sequence[ConsumerSlot]) -> list[CrashRecord]:
@@ -57,7 +57,7 @@ def heartbeats(slots: Sequence[ConsumerSlot]) -> dict[str, Heartbeat]:
     """Return heartbeats by loop name: ``worker-0``, or ``wallet/worker-0`` if there are several consumers."""
     states: dict[str, list[WorkerState]] = {}
     for slot in slots:
-        states.setdefault(slot.consumer.name, []).append(slot.state)
+        states.setdefault(slot.name, []).append(slot.state)
     return {
         f"{name}/worker-{number}" if len(states) > 1 else f"worker-{number}": state.heartbeat
         for name, own in states.items()

@@ -1,7 +1,8 @@
 """Fork worker processes, replace those that exit, and pass crash records to the replacements.
 
-The parent opens no connections and starts no threads, so children cannot inherit any. If enabled, an extra child serves
-health and metrics from the workers' shared state and forwarded measurements.
+The parent never imports the application, opens no connections and starts no threads, so children cannot inherit any. A
+first child imports it, to report errors once and to read the settings. If enabled, an extra child serves health and
+metrics from the workers' shared state and forwarded measurements.
 """
 
 from __future__ import annotations
@@ -12,23 +13,20 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Pipe
 
-from consumer.handlers import Consumer
+from consumer.runtime import children
 from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
-from consumer.runtime.shutdown import draining
-from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, record_crash
-from consumer.runtime.threads import WorkerPool
+from consumer.runtime.slots import ConsumerSlot, allocate_slots, record_crash
 from consumer.settings import ConsumerSettings
 from consumer.worker.shared_state import WorkerState
-from outbox.errors import OutboxError
 from outbox.postgres import schema as schemas
-from outbox.telemetry.endpoint import MetricsRenderer, serve
-from outbox.telemetry.health import Health
-from outbox.telemetry.logs import print_error
+from outbox.telemetry.endpoint import MetricsRenderer
 
 _log = logging.getLogger("consumer.supervisor")
 
@@ -40,6 +38,8 @@ _STABLE_SECONDS = 10.0
 _POLL_SECONDS = 1.0
 #: Time after the drain deadline before children are killed.
 _GRACE_SECONDS = 15.0
+#: Most real-time signals have no name.
+_SIGNAL_NAMES = {number.value: number.name for number in signal.Signals}
 
 
 @dataclass(slots=True)
@@ -61,24 +61,24 @@ class Supervisor:
     """Runs ``settings.processes`` children, each with one worker per consumer.
 
     Args:
-        consumers: The consumers that every child runs.
-        settings: See `consumer.settings.ConsumerSettings`.
-        preflight: The startup check, run in its own child. Returns an exit code. In strict mode, workers start only
-            after it returns 0.
-        metrics: Aggregates all measurements, in the child that serves them.
+        load: Called in each child that needs the application.
+        check: Called in the first child. In strict mode, workers start only after it returns 0.
+        create_metrics: Returns the object that aggregates all measurements, in the child that serves them.
     """
+
+    _description: children.Description
 
     def __init__(
         self,
-        consumers: Sequence[Consumer],
-        settings: ConsumerSettings,
-        preflight: Callable[[], int],
-        metrics: MetricsRenderer | None = None,
+        load: children.Load,
+        check: children.Check,
+        create_metrics: Callable[[ConsumerSettings], MetricsRenderer | None],
     ) -> None:
-        self._consumers, self._settings, self._preflight = consumers, settings, preflight
-        self._slots = [_Slot(allocate_slots(consumers)) for _ in range(settings.processes)]
-        self._metrics = metrics
-        self._forwarder = Forwarder() if metrics else None
+        self._load, self._check, self._create_metrics = load, check, create_metrics
+        self._slots: list[_Slot] = []
+        self._is_strict, self._is_monitored, self._drain_seconds = True, False, 0.0  # until the settings are known
+        self._metrics: MetricsRenderer | None = None
+        self._forwarder: Forwarder | None = None
         self._monitor: int | None = None
         self._monitor_due = 0.0
         self._preflight_pid: int | None = None
@@ -96,28 +96,15 @@ class Supervisor:
         schemas.head("consumer")  # cache it for all children
         gc.collect()
         gc.freeze()  # avoids copy-on-write during garbage collection in the children
-        threads = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
-        if not all(name.startswith("Otel") for name in threads):  # OpenTelemetry restarts its threads after a fork
-            _log.warning(
-                "importing the consumer's module started threads, which forked worker processes do not inherit; "
-                "start them on first use in a handler",
-                extra={"action": "threads_before_fork"},
-            )
+        _warn_of_threads()
         with self._forker.listening(), ExitStack() as cleanup:
             cleanup.callback(self._kill_monitor)
-            self._ensure_monitor()
-            if not self._run_preflight():
-                return self._exit_code
-            for slot in self._slots:
-                self._start(slot)
-            for consumer in self._consumers:
-                _log.info(
-                    "consumer %s started: %d processes with concurrency %d",
-                    consumer.name,
-                    self._settings.processes,
-                    self._settings.concurrency,
-                    extra={"action": "consumer_started"},
-                )
+            if self._run_preflight():
+                for slot in self._slots:
+                    self._start(slot)
+                self._log_start()
+            else:
+                self._stop_requests += 1
             while self._is_running():
                 self._wait()
                 self._reap()
@@ -126,43 +113,50 @@ class Supervisor:
                         self._start(slot)
         return self._exit_code
 
+    @property
+    def names(self) -> list[str]:
+        """The consumers' names, once they are known."""
+        return self._description.names if self._slots else []
+
+    def _log_start(self) -> None:
+        settings = self._description.settings
+        for name in self.names:
+            _log.info(
+                "consumer %s started: %d processes with concurrency %d",
+                name,
+                settings.processes,
+                settings.concurrency,
+                extra={"action": "consumer_started"},
+            )
+
     # --- children ---
 
     def _start(self, slot: _Slot) -> None:
-        for state in slot.states:
-            state.clear()
+        if slot.started_at:  # a first worker is not ready, and cannot stall, while it imports the application
+            for state in slot.states:
+                state.clear()
         slot.started_at = time.monotonic()
         try:
-            slot.pid = self._forker.fork(lambda unblock: self._work(slot, unblock))
+            slot.pid = self._fork(
+                children.run_workers, self._load, self._description.settings, slot.consumers, self._forwarder
+            )
         except OSError as error:  # no memory, too many processes
             self._schedule_restart(slot)
             _log.error("cannot start a worker process; will retry: %s", error, extra={"action": "fork_failed"})
 
-    def _work(self, slot: _Slot, unblock: Callable[[], None]) -> int:
-        """Run the workers in a child and return its exit code."""
-        settings = self._settings
-        try:
-            observer = self._forwarder.send if self._forwarder else None
-            pool = WorkerPool(slot.consumers, settings, observer=observer)
-            with draining(pool, settings.drain_seconds) as stop:
-                signal.signal(signal.SIGTERM, lambda _signum, _frame: stop())
-                unblock()
-                self._forker.on_parent_exit(stop)
-                pool.run()
-        except OutboxError as error:
-            print_error(str(error))
-            if not error.retryable:
-                slot.states[0].failed()
-            return 1
-        return 0
+    def _fork(self, work: Callable[..., int], *arguments: object) -> int:
+        return self._forker.fork(partial(work, self._forker, *arguments))
 
     def _ensure_monitor(self) -> None:
         """Start the health and metrics process if it is enabled and not running."""
-        wanted = self._settings.http_port is not None and not self._stop_requests
+        wanted = self._is_monitored and not self._stop_requests
         if wanted and self._monitor is None and time.monotonic() >= self._monitor_due:
             self._monitor_due = time.monotonic() + _RESTART_SECONDS
+            slots = [consumer for slot in self._slots for consumer in slot.consumers]
             try:
-                self._monitor = self._forker.fork(self._serve)
+                self._monitor = self._fork(
+                    children.serve_health, self._description, slots, self._metrics, self._forwarder
+                )
             except OSError as error:
                 _log.error(
                     "cannot start the health and metrics process; will retry: %s",
@@ -170,35 +164,30 @@ class Supervisor:
                     extra={"action": "fork_failed"},
                 )
 
-    def _serve(self, unblock: Callable[[], None]) -> int:
-        """Serve health and metrics until the parent kills this child, after all others have exited."""
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        unblock()
-        self._forker.on_parent_exit(lambda: os._exit(0))
-        settings = self._settings
-        assert settings.http_port is not None
-        consumers = [consumer for slot in self._slots for consumer in slot.consumers]
-        health = Health(heartbeats(consumers), settings.standstill_seconds, settings.prefix)
-        if self._metrics and self._forwarder:
-            receiving = threading.Thread(target=self._forwarder.receive, args=(self._metrics,), name="measurements")
-            receiving.daemon = True
-            receiving.start()
-        serve(settings.http_host, settings.http_port, health, self._metrics, threading.Event())
-        return 0
-
     def _run_preflight(self) -> bool:
-        """Run the startup check in a child. Return whether workers may start."""
-
-        def preflight(unblock: Callable[[], None]) -> int:
-            unblock()
-            self._forker.on_parent_exit(lambda: os._exit(1))
-            return self._preflight()
-
-        self._preflight_pid = self._forker.fork(preflight)
-        while self._settings.strict and self._preflight_pid is not None and not self._stop_requests:
+        """Start the first child, and wait for its description or, if strict, its exit. Return whether to continue."""
+        receiving, sending = Pipe(duplex=False)
+        self._preflight_pid = self._fork(children.describe_and_check, self._load, self._check, sending)
+        sending.close()
+        with receiving, suppress(EOFError):  # the import failed
+            while self._preflight_pid is not None and not receiving.poll():
+                self._wait(receiving.fileno())
+                self._reap()
+            if receiving.poll():
+                self._configure(receiving.recv())
+        while self._is_strict and self._preflight_pid is not None:
             self._wait()
             self._reap()
-        return not self._exit_code and not self._stop_requests
+        return bool(self._slots) and not self._exit_code and not self._stop_requests
+
+    def _configure(self, description: children.Description) -> None:
+        self._description = description
+        settings = ConsumerSettings(**dict(description.settings))  # validation registers the passwords for redaction
+        self._slots = [_Slot(allocate_slots(description.names)) for _ in range(settings.processes)]
+        self._is_strict, self._drain_seconds = settings.strict, settings.drain_seconds
+        self._is_monitored, self._metrics = settings.http_port is not None, self._create_metrics(settings)
+        self._forwarder = Forwarder() if self._metrics else None
+        self._ensure_monitor()
 
     # --- waiting ---
 
@@ -207,12 +196,12 @@ class Supervisor:
             pid is not None for pid in (self._preflight_pid, *(slot.pid for slot in self._slots))
         )
 
-    def _wait(self) -> None:
-        """Wait for a signal, a child's exit or the next deadline."""
+    def _wait(self, *descriptors: int) -> None:
+        """Wait for a signal, a child's exit, a readable descriptor or the next deadline."""
         now = time.monotonic()
-        restarts = [slot.due for slot in self._slots if slot.pid is None and not self._stop_requests]
+        restarts = [slot.due for slot in self._slots if slot.due and slot.pid is None and not self._stop_requests]
         timeout = max(0.0, min([*restarts, self._kill_at, now + _POLL_SECONDS]) - now)
-        for number in self._forker.wait(timeout):
+        for number in self._forker.wait(timeout, *descriptors):
             if number in (signal.SIGTERM, signal.SIGINT):
                 self._stop()
         if time.monotonic() >= self._kill_at:
@@ -221,7 +210,7 @@ class Supervisor:
     def _stop(self) -> None:
         """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
         self._stop_requests += 1
-        self._kill_at = time.monotonic() + self._settings.drain_seconds + _GRACE_SECONDS
+        self._kill_at = time.monotonic() + self._drain_seconds + _GRACE_SECONDS
         pids = [slot.pid for slot in self._slots] + [self._preflight_pid]
         for pid in filter(None, pids):
             os.kill(pid, signal.SIGTERM if self._stop_requests == 1 else signal.SIGKILL)
@@ -240,16 +229,16 @@ class Supervisor:
                     )
             elif pid == self._preflight_pid:
                 self._preflight_pid = None
-                if self._settings.strict and not self._stop_requests:
-                    self._exit_code = max(self._exit_code, code)
+                if self._is_strict and not self._stop_requests:
+                    self._exit_code = _exit_code(code)
             elif slot is not None:
                 slot.pid = None
                 self._handle_exit(slot, pid, code)
         self._ensure_monitor()
 
     def _exited(self) -> Iterator[tuple[int, int]]:
-        children = (*(slot.pid for slot in self._slots), self._preflight_pid, self._monitor)
-        ours = [pid for pid in children if pid is not None]
+        pids = (*(slot.pid for slot in self._slots), self._preflight_pid, self._monitor)
+        ours = [pid for pid in pids if pid is not None]
         if os.getpid() == 1:  # a container's init process must reap orphans
             ours = [-1] * (len(ours) + 1)
         for pid in ours:
@@ -261,19 +250,21 @@ class Supervisor:
 
     def _handle_exit(self, slot: _Slot, pid: int, code: int) -> None:
         failed = any(state.has_failed for state in slot.states)
+        if self._stop_requests and code == -signal.SIGTERM:  # before it had installed a handler, or after its clean-up
+            return
         if self._stop_requests or failed:
-            self._exit_code = max(self._exit_code, 128 - code if code < 0 else code)
+            self._exit_code = max(self._exit_code, _exit_code(code))
             if not self._stop_requests:
                 self._stop()
             return
         crashes = record_crash(slot.consumers)
         self._schedule_restart(slot, counted_crash=any(crash.explained for crash in crashes))
-        how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
+        how = f"by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"with exit code {code}"
         running = sum(len(crash.deliveries) + len(crash.rows) for crash in crashes)
         _log.warning(
             "process %d of consumer %s terminated %s%s; restarting%s",
             pid,
-            ", ".join(consumer.name for consumer in self._consumers),
+            ", ".join(self.names),
             how,
             f", while handling {running} events" if running else "",
             f" in {slot.delay:.1f} s" if slot.delay else "",
@@ -293,3 +284,19 @@ class Supervisor:
         if self._monitor is not None:
             os.kill(self._monitor, signal.SIGKILL)
             os.waitpid(self._monitor, 0)
+
+
+def _exit_code(code: int) -> int:
+    """Convert a child's negative signal number as a shell does."""
+    return 128 - code if code < 0 else code
+
+
+def _warn_of_threads() -> None:
+    names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    if lost := [name for name in names if not name.startswith("Otel")]:  # OpenTelemetry restarts its own after a fork
+        _log.warning(
+            "threads were started before this command, as by sitecustomize, and worker processes do not inherit them: "
+            "%s; start them when the application is imported",
+            ", ".join(lost),
+            extra={"action": "threads_before_fork"},
+        )

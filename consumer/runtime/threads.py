@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from consumer.handlers import Consumer
 from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -36,21 +37,26 @@ class WorkerPool:
     """
 
     def __init__(
-        self, slots: Sequence[ConsumerSlot], settings: ConsumerSettings, *, observer: Observer | None = None
+        self,
+        consumers: Sequence[Consumer],
+        slots: Sequence[ConsumerSlot],
+        settings: ConsumerSettings,
+        *,
+        observer: Observer | None = None,
     ) -> None:
         self._settings = settings
         self.pulses = heartbeats(slots)
         worker_settings, suspect_lock = with_unique_name(settings), threading.Lock()
         self._workers = [
             Worker(
-                slot.consumer,
+                consumer,
                 worker_settings,
                 observer=observer,
                 note=slot.state,
                 wills=slot.crashes,
                 suspect_lock=suspect_lock,
             )
-            for slot in slots
+            for consumer, slot in zip(consumers, slots, strict=True)
         ]
 
     def run(self) -> None:

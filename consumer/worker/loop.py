@@ -18,6 +18,7 @@ from contextlib import suppress
 import sqlalchemy
 
 from consumer.handlers import Consumer
+from consumer.processing.event_loop import HandlerLoop, selected_loop
 from consumer.processing.invocation import close_thread
 from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
@@ -86,6 +87,7 @@ class Worker:
         self._consumer = consumer
         self._settings = settings
         self._lifespan = LifespanUser(consumer)
+        self._loop = HandlerLoop(selected_loop().application)
         self._transport: Transport = transport or create_transport(settings)
         self._own_engine = engine is None
         self._engine = engine or create_engine(consumer.name, settings)
@@ -153,7 +155,8 @@ class Worker:
                 if counts:
                     self._state.mark_progress()
                 _update_heartbeat(self._state, self._subscription)
-            self._runner.drain()
+            with self._loop.selected():
+                self._runner.drain()
         finally:
             self._suspect_lock.release()
             self.close()
@@ -182,37 +185,43 @@ class Worker:
                 self._held.release([d for d in self._held.all() if id(d) not in working])
 
     def abandon(self) -> None:
-        """Roll back the open transaction and release all deliveries without counting them.
+        """Roll back the open transactions, cancel async handlers, release all deliveries and end the lifespan.
 
-        Call from another thread, before the process exits. Events already committed are deduplicated on redelivery.
+        Call from another thread, before the process exits. The deliveries are not counted, and events already committed
+        are deduplicated on redelivery.
 
         Raises:
             TransportError: Redis failed.
             DatabaseUnavailable: PostgreSQL failed.
         """
+        self._runner.abort()  # first, so that a cancellation cannot be recorded as a failure
+        self._loop.cancel_calls()
         self._held.stop_renewal()
-        self._runner.abort()
         try:
-            self._held.release(self._held.all())
+            with self._closing:
+                if not self._closed:
+                    self._held.release(self._held.all())
         finally:
             self._fetcher.close()
+            self._lifespan.release()
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
         if os.getpid() != self._process_id:
             return
-        self._runner.close()
+        with self._loop.selected():
+            self._runner.close()
         self._held.stop_renewal()
         self._checkpointer.keepalive.close()
         self._processor.reporter.summarize(immediately=True)
-        try:
-            if not self._redis_unavailable:  # avoids another timeout during shutdown
-                self._leave_groups()
-        except (TransportError, DatabaseUnavailable) as error:
-            _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
-        self._fetcher.close()
-        with self._closing:  # wait for a concurrent hand_back_unstarted
+        with self._closing:  # wait for a release in another thread
             self._closed = True
+            try:
+                if not self._redis_unavailable:  # avoids another timeout during shutdown
+                    self._leave_groups()
+            except (TransportError, DatabaseUnavailable) as error:
+                _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
+        self._fetcher.close()
         self._lifespan.release()
         self._processor.close()
         self._transport.close()
@@ -250,7 +259,11 @@ class Worker:
             SchemaError, SettingsError: See `run`.
         """
         self._refuse_fork()
-        self._lifespan.acquire()
+        with self._loop.selected():
+            self._lifespan.acquire()
+            return self._iterate_or_suspend()
+
+    def _iterate_or_suspend(self) -> Counter[Outcome]:
         try:
             self._redis_unavailable = False
             return self._iterate()

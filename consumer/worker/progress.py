@@ -25,7 +25,8 @@ class ProgressReporter:
         self._consumer, self._state = context.consumer, context.state
         self._observe, self._observed = context.observe, context.observed
         self._sizer, self._shared = sizer, shared
-        self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds)
+        self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds, self._respond)
+        self._settings = context.settings
         self._has_applied = False  # since startup
         self._call: HandlerCall | None = None  # the call in the worker's own thread
         self._concurrent: dict[HandlerCall, list[Delivery]] = {}
@@ -60,12 +61,20 @@ class ProgressReporter:
 
         return running
 
-    def check_concurrent_handlers(self) -> None:
-        """Fail the liveness check while any call exceeds its limit, although the worker's own loop continues."""
-        if call := self._slow_handlers.stalled():
-            self._state.heartbeat.record_stalled_operation(str(call), call.started)
+    def report_concurrent_handlers(self) -> None:
+        """Name the oldest running call in the health checks."""
+        if call := self._slow_handlers.oldest():
+            self._state.heartbeat.record_other_operation(str(call), call.started)
         else:
             self._state.heartbeat.exit_operation()
+
+    def _respond(self, slow_calls: int) -> None:
+        """From another thread: keep the worker live during a call, but not ready while slow calls fill every slot."""
+        settings = self._settings
+        slots = settings.handler_connections if self._consumer.is_transactional else settings.concurrency
+        self._state.heartbeat.record_blocked(slow_calls >= min(slots, settings.concurrency))
+        if self._call:
+            self._state.heartbeat.extend_operation(settings.standstill_seconds)
 
     def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
         if previous:

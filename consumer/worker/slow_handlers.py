@@ -1,10 +1,11 @@
-"""Log handler calls that approach the liveness limit, while they are still running."""
+"""Log slow handler calls while they are still running."""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from consumer.handlers import Registered
@@ -12,7 +13,7 @@ from outbox.envelope import Envelope
 
 _log = logging.getLogger("consumer.worker")
 
-#: Time after a handler's ``timeout_seconds`` before it counts as stalled.
+#: Time after a handler's ``timeout_seconds`` before it should have ended.
 _INTERRUPTED_SECONDS = 5.0
 _MAX_POLL_SECONDS = 1.0
 
@@ -41,7 +42,7 @@ class HandlerCall:
 
     @property
     def grace_seconds(self) -> float:
-        """The extension of the stall limit by ``timeout_seconds``; 0 if that is not set."""
+        """The duration that ``timeout_seconds`` allows; 0 if that is not set."""
         timeout = self.handler.timeout_seconds
         return timeout + _INTERRUPTED_SECONDS if timeout else 0.0
 
@@ -51,13 +52,17 @@ class HandlerCall:
 
 
 class SlowHandlerLog:
-    """Logs a call at half of its liveness limit, and again each time its duration doubles.
+    """Logs a call at half of the standstill time or of its longer time-out, and again each time its duration doubles.
 
     A thread polls the running calls, so that a fast call costs no wake-up. The thread exits when the worker is idle.
+
+    Args:
+        responding: Called at each poll, which proves that the process is not frozen, with the number of calls that
+            have exceeded that limit.
     """
 
-    def __init__(self, consumer: str, standstill_seconds: float) -> None:
-        self._consumer, self._standstill_seconds = consumer, standstill_seconds
+    def __init__(self, consumer: str, standstill_seconds: float, responding: Callable[[int], None]) -> None:
+        self._consumer, self._standstill_seconds, self._responding = consumer, standstill_seconds, responding
         self._lock = threading.Lock()
         self._calls: set[HandlerCall] = set()
         self._polling = False
@@ -76,12 +81,9 @@ class SlowHandlerLog:
             level = logging.INFO if call.reported_seconds else logging.WARNING
             self._report(level, "handler_slow_ended", "ended after", call, seconds)
 
-    def stalled(self) -> HandlerCall | None:
-        """Return the oldest running call that has exceeded its liveness limit."""
+    def oldest(self) -> HandlerCall | None:
         with self._lock:
-            calls, now = list(self._calls), time.monotonic()
-        late = [call for call in calls if now - call.started > self._limit(call)]
-        return min(late, key=lambda call: call.started, default=None)
+            return min(self._calls, key=lambda call: call.started, default=None)
 
     def _start_polling(self) -> None:
         try:
@@ -97,10 +99,10 @@ class SlowHandlerLog:
                 if not (calls := list(self._calls)):
                     self._polling = False
                     return
+            self._responding(sum(time.monotonic() - call.started > self._limit(call) for call in calls))
             for call in calls:
-                seconds, limit = time.monotonic() - call.started, self._limit(call)
-                reported = call.reported_seconds
-                if seconds >= (2 * reported if reported >= limit else limit if reported else limit / 2):
+                seconds = time.monotonic() - call.started
+                if seconds >= (2 * call.reported_seconds or self._limit(call) / 2):
                     call.reported_seconds = seconds
                     self._report(logging.WARNING, "handler_slow", "is still running after", call, seconds)
 
@@ -109,11 +111,11 @@ class SlowHandlerLog:
 
     def _report(self, level: int, action: str, state: str, call: HandlerCall, seconds: float) -> None:
         limit = self._limit(call)
-        if limit > self._standstill_seconds:
-            setting, remedy = f"its timeout_seconds plus {_INTERRUPTED_SECONDS:g} s", "raise its timeout_seconds"
-        else:
-            setting, remedy = "CONSUMER_STANDSTILL_SECONDS", "raise that setting or give it a longer timeout_seconds"
-        advice = f"; /livez fails while a call exceeds {limit:g} s ({setting}); if this duration is expected, {remedy}"
+        advice = (
+            ""
+            if call.handler.timeout_seconds
+            else "; give it a timeout_seconds if it can hang or is expected to be slow"
+        )
         _log.log(
             level, "consumer %s: %s %s %.1f s%s", self._consumer, call, state, seconds,
             advice if level >= logging.WARNING else "",  # an INFO record follows a warning that gave the advice

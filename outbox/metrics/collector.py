@@ -184,7 +184,9 @@ class Metrics(Collector):
         """Yield every metric that has samples."""
         gauges = self._gauges.latest() if self._gauges else GaugeValues()
         loops = self.health.loops() if self.health else ()
+        operations = self.health.operation_seconds() if self.health else {}
         progress: Series = {
+            "outbox_loop_operation_seconds": {(name,): seconds for name, seconds in operations.items()},
             "outbox_loop_progress_seconds": {(loop.name,): loop.seconds for loop in loops},
             "outbox_loop_stands_still": {(loop.name,): float(loop.status == "stands still") for loop in loops},
         }

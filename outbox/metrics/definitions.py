@@ -155,6 +155,14 @@ METRICS: Final = (
         "Time since the loop last made progress.",
     ),
     Metric(
+        "outbox_loop_operation_seconds",
+        "gauge",
+        ("loop",),
+        "seconds",
+        "both",
+        "Duration of the loop's current long operation, or 0. For a worker, that is its oldest running handler call.",
+    ),
+    Metric(
         "outbox_loop_stands_still",
         "gauge",
         ("loop",),

@@ -86,8 +86,8 @@ class Settings(BaseSettings):
     #: Listen address. The endpoints are unauthenticated, so use `0.0.0.0` only in a container on a private network.
     #: Default 127.0.0.1.
     http_host: str = Field(default="127.0.0.1", min_length=1)
-    #: Seconds without progress after which a loop counts as stalled and `/livez` fails. A handler's `timeout_seconds`
-    #: applies instead if it is longer. Default 30.
+    #: Seconds without progress after which a loop counts as stalled and `/livez` fails. A handler that runs this long,
+    #: and beyond its `timeout_seconds`, only counts as slow (docs/operations/monitoring.md#health). Default 30.
     standstill_seconds: float = Field(default=30 * _SECOND, gt=0, le=86_400)
 
     #: Environment prefix, for error messages.

@@ -2,7 +2,8 @@
 
 Each loop records heartbeats, even when idle. A loop that is retrying during an outage has the status ``waits``; a
 restart would not help it. A loop without a recent heartbeat is stalled (``stands still``), for example on a statement,
-a lock, a dead connection or a handler.
+a lock or a dead connection. A handler may take any time while its process responds; a worker that has only slow
+handlers running also ``waits``.
 
 Heartbeats are written without locking to memory that another process may read (see `consumer.worker.shared_state`).
 """
@@ -23,7 +24,7 @@ HEARTBEAT_BYTES: Final = 512
 #: Offsets of the `time.monotonic` timestamps.
 _PROGRESS, _LAST_FAILURE, _OPERATION_START, _OPERATION_DEADLINE = 0, 8, 16, 24
 #: Offsets of two flags and two length-prefixed strings.
-_STOPPING, _STALLED, _FAILURE_REASON, _OPERATION = 32, 271, 33, 272
+_STOPPING, _BLOCKED, _FAILURE_REASON, _OPERATION = 32, 271, 33, 272
 _TEXT_BYTES: Final = 230
 #: Offset of the Unix time of an operator's pause.
 _PAUSED_AT = 504
@@ -37,8 +38,8 @@ class LoopHealth:
 
     Attributes:
         name: ``relay``, ``worker-0``, …
-        status: ``ok`` if progressing or idle; ``waits`` if starting, stopping or waiting for a server; ``stands still``
-            if stalled.
+        status: ``ok`` if progressing or idle; ``waits`` if starting, stopping, or waiting for a server or for slow
+            handlers; ``stands still`` if stalled.
         seconds: Time since the last progress.
         why: The reason for waiting, or the current operation. May be empty.
         hint: For a stalled loop, the setting that applies. Otherwise empty.
@@ -90,16 +91,24 @@ class Heartbeat:
         struct.pack_into("dd", self._memory, _OPERATION_START, now, now + timeout_seconds)
         self._write(_OPERATION, operation)
 
-    def record_stalled_operation(self, operation: str, started: float) -> None:
-        """Report the loop as stalled, whatever its own progress, by an operation that runs in another thread."""
+    def extend_operation(self, seconds: float) -> None:
+        """From another thread: allow the operation at least `seconds` from now."""
+        deadline = max(self._timestamp(_OPERATION_DEADLINE), time.monotonic() + seconds)
+        struct.pack_into("d", self._memory, _OPERATION_DEADLINE, deadline)
+
+    def record_blocked(self, is_blocked: bool) -> None:
+        """From another thread: record whether slow operations keep the loop from starting any other."""
+        self._memory[_BLOCKED] = is_blocked
+
+    def record_other_operation(self, operation: str, started: float) -> None:
+        """Report an operation that runs in another thread. The loop must still make its own progress."""
         struct.pack_into("d", self._memory, _OPERATION_START, started)
-        if not self._memory[_STALLED] or operation != self._read(_OPERATION):
+        if operation != self._read(_OPERATION):
             self._write(_OPERATION, operation)
-        self._memory[_STALLED] = 1
 
     def exit_operation(self) -> None:
-        """End the operation of `enter_operation` or `record_stalled_operation`."""
-        self._memory[_STALLED] = self._memory[_OPERATION] = 0
+        """End the operation of `enter_operation` or `record_other_operation`."""
+        self._memory[_BLOCKED] = self._memory[_OPERATION] = 0
         struct.pack_into("d", self._memory, _OPERATION_DEADLINE, 0.0)
 
     def record_pause(self, paused_at: datetime | None) -> None:
@@ -121,16 +130,22 @@ class Heartbeat:
         if self._memory[_STOPPING]:  # the requester is responsible for the shutdown deadline
             return LoopHealth(name, "waits", seconds, "shutting down")
         operation = self._read(_OPERATION)
-        activity = f"in {operation} for {now - self._timestamp(_OPERATION_START):.0f} s" if operation else ""
+        activity = f"in {operation} for {self.operation_seconds:.0f} s" if operation else ""
         last_heartbeat = max(progress, self._timestamp(_LAST_FAILURE), self._timestamp(_OPERATION_START))
         deadline = max(last_heartbeat + standstill_seconds, self._timestamp(_OPERATION_DEADLINE))
-        if now > deadline or self._memory[_STALLED]:
+        if now > deadline:
             return LoopHealth(
                 name, "stands still", seconds, activity or waiting_for or "waiting for a server response or a lock"
             )
+        waiting_for = waiting_for or (activity if self._memory[_BLOCKED] else "")
         if not activity and (paused_at := self._timestamp(_PAUSED_AT)):
             activity = f"paused by an operator since {datetime.fromtimestamp(paused_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
         return LoopHealth(name, "waits" if waiting_for else "ok", seconds, waiting_for or activity)
+
+    @property
+    def operation_seconds(self) -> float:
+        """The duration of the current operation so far, or 0."""
+        return max(0.0, time.monotonic() - self._timestamp(_OPERATION_START)) if self._memory[_OPERATION] else 0.0
 
     def _timestamp(self, offset: int) -> float:
         return float(struct.unpack_from("d", self._memory, offset)[0])
@@ -165,6 +180,10 @@ class Health:
         """Return the current health of each loop."""
         loops = (heartbeat.check(name, self._standstill_seconds) for name, heartbeat in self._heartbeats.items())
         return [replace(loop, hint=self._hint) if loop.status == "stands still" else loop for loop in loops]
+
+    def operation_seconds(self) -> dict[str, float]:
+        """Return the duration of each loop's current operation, which for a worker is its oldest handler call."""
+        return {name: heartbeat.operation_seconds for name, heartbeat in self._heartbeats.items()}
 
 
 def outage_reason(error: BaseException) -> str:

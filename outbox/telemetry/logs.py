@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cache
 from typing import IO, Any, Final, TextIO
 
 import typer
@@ -119,6 +120,14 @@ def _to_json(value: object) -> object:
 _LOCK_TIMEOUT_SECONDS: Final = 2.0
 
 
+@cache
+def _lock_file() -> int | IO[bytes]:
+    """Return the file that this process and those forked from it lock. A container may have no writable file system."""
+    with suppress(AttributeError, OSError):  # some builds of Python and some kernels lack it
+        return os.memfd_create("log")
+    return tempfile.TemporaryFile()
+
+
 class _ProcessSafeHandler(logging.StreamHandler[TextIO]):
     """Serializes writes across processes, because long lines interleave when the reader is slow.
 
@@ -128,10 +137,7 @@ class _ProcessSafeHandler(logging.StreamHandler[TextIO]):
     def __init__(self) -> None:
         super().__init__()
         self._timeout_seconds = _LOCK_TIMEOUT_SECONDS
-        if sys.platform == "linux":  # a container may have no writable file system
-            self._lock_file: int | IO[bytes] = os.memfd_create("log")
-        else:
-            self._lock_file = tempfile.TemporaryFile()  # noqa: SIM115 - open for the handler's lifetime
+        self._lock_file = _lock_file()
 
     def emit(self, record: logging.LogRecord) -> None:
         self._acquire_file_lock()

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -33,8 +32,6 @@ TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"
 #: Maximum links per span, matching the SDK's default limit.
 MAX_LINKS: Final = 128
-#: Timeout for exporting the remaining spans at process exit.
-_FLUSH_SECONDS = 2.0
 _MUTED_SECONDS = 60.0
 
 _muted_until = 0.0
@@ -156,23 +153,6 @@ def traced(publish: _Publish) -> _Publish:
                     span.end()
 
     return traced_publish  # type: ignore[return-value]  # same signature
-
-
-def flush() -> None:
-    """Export the remaining spans before a process exits without running its atexit hooks."""
-    if _tracer() is None:
-        return
-
-    def export() -> None:
-        with _suppress_errors():
-            from opentelemetry.trace import get_tracer_provider
-
-            if force_flush := getattr(get_tracer_provider(), "force_flush", None):
-                force_flush(int(_FLUSH_SECONDS * 1000))
-
-    thread = threading.Thread(target=export, name="span-flush", daemon=True)
-    thread.start()
-    thread.join(_FLUSH_SECONDS)
 
 
 def _tracer() -> Tracer | None:

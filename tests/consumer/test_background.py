@@ -12,15 +12,17 @@ from typing import Any
 
 import psycopg
 import pytest
+import sqlalchemy
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from consumer import Consumer, Envelope, Retry
 from consumer.background import BackgroundServices
 from consumer.processing import timeouts
 from consumer.settings import ConsumerSettings
-from outbox import Event, record
+from outbox import Event, Job, record, record_async
 from outbox.errors import DatabaseUnavailable, SchemaError, SettingsError
 from outbox.settings import RelaySettings
 from tests.support.probing import refusing_port
@@ -156,7 +158,8 @@ def test_async_handler_uses_the_consumers_lifespan(shop: Shop) -> None:
         async with shop.services():
             assert len(loops) == 1
             shop.order("awaited")
-            eventually(lambda: len(loops) == 2)
+            await asyncio.to_thread(eventually, lambda: len(loops) == 2)
+        assert loops[0] is asyncio.get_running_loop()
 
     asyncio.run(main())
     assert loops == [loops[0], loops[0], "closed"]
@@ -266,3 +269,89 @@ def test_invalid_arguments_are_refused() -> None:
         BackgroundServices(relay=False)
     with pytest.raises(TypeError):
         BackgroundServices([wallet])  # type: ignore[arg-type]
+
+
+def uvloop_factory() -> asyncio.AbstractEventLoop:
+    return pytest.importorskip("uvloop").new_event_loop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, pytest.param(uvloop_factory, marks=pytest.mark.extended)]
+)
+@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("kind", ["without", "own connection", "joined"])
+def test_async_handlers_share_the_applications_loop_and_engine(shop: Shop, kind, concurrency, loop_factory) -> None:
+    url = sqlalchemy.make_url(shop.urls["database_url"]).set(drivername="postgresql+asyncpg")
+    engine, loops = create_async_engine(url, pool_size=4), set()
+    shop.consumer = Consumer("shop", queues=["sales"], database=engine if kind == "joined" else None)
+
+    @shop.consumer.job("sell", transaction=kind != "without")
+    async def sell(job: Envelope) -> None:
+        loops.add(asyncio.get_running_loop())
+        async with engine.begin() as connection:
+            await connection.execute(text("INSERT INTO sales VALUES (:id)"), {"id": job.id})
+
+    async def main() -> None:
+        async with shop.services(concurrency=concurrency):
+            for _ in range(10):
+                async with engine.begin() as connection:
+                    await record_async(connection, Job(queue="sales", type="sell", payload={}))
+            await asyncio.to_thread(eventually, lambda: shop.query("SELECT FROM processed_messages") == 10)
+        await engine.dispose()
+        assert loops == {asyncio.get_running_loop()}
+
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(main())
+    assert (shop.sales(), shop.query("SELECT FROM message_failures")) == (10, 0)
+
+
+def test_the_applications_task_factory_keeps_working_and_leftover_tasks_are_found(shop: Shop) -> None:
+    created = []
+
+    def factory(loop, coroutine, **options):
+        created.append(task := asyncio.Task(coroutine, loop=loop, **options))
+        return task
+
+    @shop.consumer.on("leaves", retry=Retry(attempts=1))
+    async def leaves(event: Envelope) -> None:
+        assert asyncio.create_task(asyncio.sleep(600)) in created
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_task_factory(factory)
+        async with shop.services(), BackgroundServices(Consumer("other", topics=["other"]), **alone):
+            shop.order("leaves")
+            left = "SELECT FROM dead_letters WHERE error LIKE '%left 1 of its tasks%'"
+            await asyncio.to_thread(eventually, lambda: shop.query(left))
+        assert asyncio.get_running_loop().get_task_factory() is factory
+
+    alone = {"relay": False, "settings": ConsumerSettings(**shop.urls, block_seconds=0.02)}
+    asyncio.run(main())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_async_handler_that_outlasts_the_drain_is_cancelled_before_the_block_ends(shop: Shop, concurrency) -> None:
+    steps = []
+
+    @shop.consumer.lifespan
+    async def lifespan() -> AsyncIterator[None]:
+        yield
+        steps.append("lifespan")
+
+    @shop.consumer.on("export")
+    async def export(event: Envelope) -> None:
+        shop.entered.set()
+        try:
+            await asyncio.sleep(600)
+        finally:
+            steps.append("finally")
+
+    async def main() -> None:
+        async with shop.services(drain_seconds=0.05, concurrency=concurrency):
+            shop.order("export")
+            await asyncio.to_thread(shop.entered.wait, 60)
+        assert steps == ["finally", "lifespan"]
+
+    asyncio.run(main())
+    assert shop.query("SELECT FROM message_failures UNION ALL SELECT FROM processed_messages") == 0

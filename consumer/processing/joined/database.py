@@ -48,10 +48,6 @@ class Database(ABC):
     def end_group(self) -> None:  # noqa: B027 - optional
         """Do what follows a request, after a group of deliveries."""
 
-    @abstractmethod
-    def disconnect(self) -> None:
-        """Close the idle connections that a forked child would share."""
-
     def close(self) -> None:  # noqa: B027 - optional
         """Close the idle connections that only workers use."""
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import sqlalchemy
 
-from consumer.processing.event_loop import is_on_loop, process_loop, run_on_loop
+from consumer.processing.event_loop import handler_loop, is_on_loop, run_on_loop
 
 _T = TypeVar("_T")
 
@@ -32,7 +32,7 @@ def outside_loop(work: Callable[..., _T], *arguments: Any) -> _T:
 
 def repeat_on_loop(work: Callable[[], bool]) -> None:
     """Call `work` for a short time, while it returns True. Each call has its own task and a copy of this context."""
-    loop, context, deadline = process_loop(), contextvars.copy_context(), time.monotonic() + _REPEAT_SECONDS
+    loop, context, deadline = handler_loop(), contextvars.copy_context(), time.monotonic() + _REPEAT_SECONDS
     finished: Future[None] = Future()
     tasks = []  # the loop keeps only weak references
 

@@ -14,7 +14,7 @@ import sqlalchemy
 from consumer.handlers import Execute, Registered
 from consumer.processing import errors, timeouts
 from consumer.processing.async_tasks import OwningCall
-from consumer.processing.calls import Contained, Wrapped, encode_result, in_own_context, refuse_unexecuted
+from consumer.processing.calls import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from consumer.processing.event_loop import run_on_loop
 from consumer.processing.invocation import execute
 from consumer.processing.joined.connection import LentConnection
@@ -58,7 +58,7 @@ class JoinedInvocation:
         self._overdue, driver = overdue, self.loan.driver
         argument = list(events) if self._handler.batch else events[0]
         call = partial(self._in_scope, argument, events[0].type)
-        result = driver.call(call) if driver.is_async else in_own_context(call)  # a task has its own context
+        result = driver.call(call) if driver.is_async else own_context().run(call)  # a task has its own context
         if self.loan.failure:
             raise self.loan.failure
         if driver.is_closed:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from psycopg import sql
@@ -46,14 +45,6 @@ def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
         return {}
     target = next((consumer.database for consumer in consumers if consumer.database is not None), None)
     return {} if target is None else {"database_url": open_database(target).url()}
-
-
-def disconnect_before_fork(consumers: Iterable[Consumer]) -> None:
-    """Close the connections that the application opened when it was imported."""
-    for consumer in consumers:
-        if consumer.database is not None:
-            with suppress(SettingsError):  # its lifespan may configure it
-                open_database(consumer.database).disconnect()
 
 
 def check_handlers(consumer: Consumer, database: Database) -> None:

@@ -33,7 +33,7 @@ from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.planning import Unit
-from consumer.processing.transactions import Transactions, first_statement
+from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
 
@@ -44,9 +44,6 @@ _CATALOG_SECONDS = 10.0
 #: The transaction was ended or aborted before `Savepoints.closing`.
 _RELEASE_ERRORS = ("3B001", "25P02")
 _NOT_PREPARED = "26000"
-#: Ends a statement whose cancel request was lost, unless the application has a shorter limit. In seconds.
-_LIMIT_STATEMENTS = """SELECT set_config('statement_timeout', '{0}s', true)
-    WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{0}s'"""
 
 
 class JoinedTransactions:
@@ -122,7 +119,7 @@ class JoinedTransactions:
         assert driver is not None
         if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
             self._catalog, self._catalog_read_at = read_catalog(self.raw), time.monotonic()
-        limit = [_LIMIT_STATEMENTS.format(math.ceil(handler.timeout_seconds) + 1)] if handler.timeout_seconds else []
+        limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
         driver.is_reused = True

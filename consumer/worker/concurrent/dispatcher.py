@@ -68,7 +68,7 @@ class Dispatcher:
 
     def step(self) -> Counter[Outcome]:
         """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
-        self._progress.check_concurrent_handlers()
+        self._progress.report_concurrent_handlers()
         counts = self._settle()
         if self._fetcher.limits.is_paused():
             self._pool.suspend()

@@ -8,6 +8,7 @@ its unstarted items return to the backlog if its handlers turn out to be slow.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import heapq
 import math
 import threading
@@ -15,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from consumer.processing.event_loop import process_loop
+from consumer.processing.event_loop import handler_loop
 from consumer.processing.outcomes import HELD, Item
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import GROUP_BYTES
@@ -54,6 +55,7 @@ class HandlerPool:
         self._processors: list[Processor] = []  # one per connection
         self._idle_processors: list[Processor] = []
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
+        self._context = contextvars.Context()  # of async calls; the thread or task that starts one may have run another
         self._started: dict[int, Entry] = {}
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
@@ -87,6 +89,7 @@ class HandlerPool:
     def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
         """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone."""
         with self._changed:
+            self._context = contextvars.copy_context()
             for item in items:
                 self._backlog.add(item, item.delivery is suspect)
             self._is_suspended = self._is_closed or self._error is not None
@@ -172,7 +175,7 @@ class HandlerPool:
             else:
                 asynchronous.append(entries[0])
         if asynchronous:
-            process_loop().call_soon_threadsafe(self._create_tasks, asynchronous)
+            handler_loop().call_soon_threadsafe(self._create_tasks, asynchronous, context=self._context.copy())
 
     def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
         """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size."""

@@ -10,6 +10,7 @@ import queue
 import threading
 from collections.abc import Callable
 
+from consumer.processing.event_loop import HandlerLoop, selected_loop
 from consumer.processing.invocation import close_thread
 
 
@@ -24,7 +25,8 @@ class HandlerThreads:
         """Ensure that `count` threads exist. Return False if the operating system refuses another."""
         while self._count < count:
             try:
-                threading.Thread(target=self._work, name=f"worker-{self._count}", daemon=True).start()
+                name = f"worker-{self._count}"
+                threading.Thread(target=self._work, args=(selected_loop(),), name=name, daemon=True).start()
             except RuntimeError:
                 if not self._count:
                     raise
@@ -42,10 +44,11 @@ class HandlerThreads:
             self._tasks.put(None)
         self._count = 0
 
-    def _work(self) -> None:
+    def _work(self, loop: HandlerLoop) -> None:
         try:
-            while task := self._tasks.get():
-                task()
-                del task  # its events must not stay in memory while the thread is idle
+            with loop.selected():
+                while task := self._tasks.get():
+                    task()
+                    del task  # its events must not stay in memory while the thread is idle
         finally:
             close_thread()

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_object_session
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, first_time_async
-from consumer.processing.event_loop import process_loop
+from consumer.processing.event_loop import handler_loop
 from consumer.processing.invocation import close_thread
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
@@ -175,7 +175,7 @@ def test_threads_share_the_process_loop(call: CallHandler) -> None:
     other = threading.Thread(target=lambda: (call(handler), close_thread()))
     other.start()
     other.join(30)
-    assert loops == [process_loop()] * 2
+    assert loops == [handler_loop()] * 2
 
 
 def test_running_event_loop_does_not_count_against_events(engine: sqlalchemy.Engine) -> None:

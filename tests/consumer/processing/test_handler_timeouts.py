@@ -324,7 +324,9 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             )
 
         for last in (number // 3, 2 * number // 3, number):  # interrupt two runs
-            worker_pool = WorkerPool(allocate_slots([consumer]), settings.model_copy(update={"concurrency": 4}))
+            worker_pool = WorkerPool(
+                [consumer], allocate_slots([consumer.name]), settings.model_copy(update={"concurrency": 4})
+            )
             thread = threading.Thread(target=worker_pool.run)
             thread.start()
             try:

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, cast
+from typing import Any
 
 import psycopg
 import pytest
@@ -200,11 +200,22 @@ def test_timeout_and_leftovers_do_not_affect_other_handlers(
     assert balance(engine) == 1
 
 
-def library_create_task() -> Callable[[Any], asyncio.Task[Any]]:
-    """Return a function of an installed package that starts a task."""
-    source = compile("lambda coroutine: asyncio.create_task(coroutine)", "/lib/site-packages/client.py", "eval")
-    function = eval(source, {"__name__": "client", "asyncio": asyncio})  # noqa: S307 - a constant
-    return cast(Callable[[Any], asyncio.Task[Any]], function)
+LIBRARY = """
+import asyncio
+
+async def run(callback):
+    await callback()
+
+def start(callback):
+    return asyncio.create_task(run(callback))
+"""
+
+
+def start_in_library(callback: Callable[[], Any]) -> asyncio.Task[Any]:
+    """Await a callback in a task of a client library."""
+    library: dict[str, Any] = {"__name__": "client"}
+    exec(LIBRARY, library)  # noqa: S102 - a constant
+    return library["start"](callback)
 
 
 def test_library_task_outlives_the_call_but_cannot_use_the_session(
@@ -217,7 +228,7 @@ def test_library_task_outlives_the_call_but_cannot_use_the_session(
         await session.execute(text("UPDATE accounts SET balance = 100"))
 
     async def first(event: Envelope, session: AsyncSession) -> None:
-        tasks.append(library_create_task()(background(session)))
+        tasks.append(start_in_library(lambda: background(session)))
 
     async def second(event: Envelope, session: AsyncSession) -> None:
         proceed.set()
@@ -236,7 +247,7 @@ def test_library_task_that_used_the_session_must_end_with_the_call(call: CallHan
         await asyncio.sleep(600)
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
-        library_create_task()(background(session))
+        start_in_library(lambda: background(session))
 
     with pytest.raises(HandlerMisuse, match="left 1 of its tasks"):
         call(handler)
@@ -290,7 +301,7 @@ def test_library_task_continues_between_rehearsals() -> None:
 
     @app.on("e")
     async def handler(event: Envelope, session: object) -> None:
-        tasks.append(library_create_task()(background()))
+        tasks.append(start_in_library(background))
 
     Rehearsal(app).deliver(Event(topic="t", type="e", payload=1))
     eventually(lambda: tasks[0].done() or set(ticks) - {threading.get_ident()})

@@ -15,7 +15,7 @@ from sqlalchemy import text
 from consumer import Consumer, Envelope, Execute
 from consumer.handlers import Registered
 from consumer.processing import timeouts
-from consumer.processing.event_loop import process_loop, run_on_loop
+from consumer.processing.event_loop import handler_loop, run_on_loop
 from consumer.processing.outcomes import JobResult
 from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.testing import Rehearsal
@@ -177,10 +177,10 @@ def test_rehearsal_opens_no_session(kind: Any) -> None:
 
 def test_all_threads_get_the_same_running_loop() -> None:
     loops: list[object] = []
-    thread = threading.Thread(target=lambda: loops.append(process_loop()))
+    thread = threading.Thread(target=lambda: loops.append(handler_loop()))
     thread.start()
     thread.join()
-    assert loops == [process_loop()]
+    assert loops == [handler_loop()]
     assert run_on_loop(asyncio.sleep(0, "ran")) == "ran"
 
 

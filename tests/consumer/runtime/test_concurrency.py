@@ -273,17 +273,21 @@ def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [("--processes", "2"), ("--threads", "2")], ids=lambda options: options[0][2:])
-def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, port: int, options: tuple[str, ...]) -> None:
-    start_consumer(site, *options, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
+def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, port: int) -> None:
+    """A process that is frozen during a handler cannot respond."""
+    start_consumer(site, "--processes", "2", CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))
     (event,) = send(site, "hang")
     eventually(lambda: starts(site)[event])
-    expected = ["ok", "stands still"] if "--processes" in options else ["stands still"]
-    eventually(lambda: sorted(loop["status"] for loop in health(port)[1].values()) == expected)
-    assert health(port)[0] == 503
-    Path(site.folder / "go").touch()
+    pid = int(site.starts.read_text().split()[-1])
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        eventually(lambda: sorted(loop["status"] for loop in health(port)[1].values()) == ["ok", "stands still"])
+        assert health(port)[0] == 503
+    finally:
+        os.kill(pid, signal.SIGCONT)
     eventually(lambda: health(port)[0] == 200)
+    Path(site.folder / "go").touch()
 
 
 @pytest.mark.long

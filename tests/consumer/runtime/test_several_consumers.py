@@ -51,7 +51,7 @@ if __name__ == "__main__":  # one supervised process, so that the two handlers a
     from consumer.runtime.supervisor import Supervisor
     from consumer.settings import ConsumerSettings
 
-    Supervisor([wallet, audit], ConsumerSettings(), lambda: 0).run()
+    Supervisor(lambda _: ([wallet, audit], ConsumerSettings()), lambda *_: 0, lambda _: None).run()
 """
 CONSUMERS = [Consumer("wallet", topics=["a"]), Consumer("mailer", topics=["b"])]
 
@@ -68,14 +68,14 @@ def test_same_name_twice_is_refused() -> None:
 
 
 def test_loop_names_include_the_consumer_only_if_there_are_several() -> None:
-    assert list(heartbeats(allocate_slots(CONSUMERS[:1]) + allocate_slots(CONSUMERS[:1]))) == ["worker-0", "worker-1"]
-    assert list(heartbeats(allocate_slots(CONSUMERS))) == ["wallet/worker-0", "mailer/worker-0"]
+    assert list(heartbeats(allocate_slots(["wallet"]) + allocate_slots(["wallet"]))) == ["worker-0", "worker-1"]
+    assert list(heartbeats(allocate_slots(["wallet", "mailer"]))) == ["wallet/worker-0", "mailer/worker-0"]
 
 
 def test_running_handler_of_one_consumer_explains_the_crash_for_the_others() -> None:
-    wallet, mailer = slots = allocate_slots(CONSUMERS)
+    wallet, mailer = slots = allocate_slots(["wallet", "mailer"])
     for slot in slots:
-        slot.state.begin(slot.consumer.name)
+        slot.state.begin(slot.name)
     wallet.state.running([Delivery("a", "1-0", {}, 1)])
     record_crash(slots)
     assert [(crash.name, crash.deliveries) for crash in wallet.crashes] == [("wallet", {("a", "1-0")})]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from consumer import Consumer, Envelope
-from consumer.processing.event_loop import is_on_loop, process_loop
+from consumer.processing.event_loop import handler_loop, is_on_loop
 from consumer.testing import Rehearsal
 from consumer.worker import Worker
 from outbox import Event
@@ -106,7 +106,7 @@ def test_failed_background_task_stops_the_worker(start: Start) -> None:
 
     worker = start(consumer_with(lifespan), MemoryTransport())
     worker.run_once()
-    process_loop().call_soon_threadsafe(crash.set)
+    handler_loop().call_soon_threadsafe(crash.set)
     with pytest.raises(SettingsError):
         eventually(lambda: worker.run_once() is None)
 

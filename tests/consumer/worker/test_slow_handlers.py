@@ -28,15 +28,15 @@ def test_slow_handler_is_logged_while_it_runs(
     caplog.set_level("INFO")
     loops = []
 
-    def wait_until_stalled(event: Envelope, session: Any) -> None:
+    def wait_until_slow(event: Envelope, session: Any) -> None:
         eventually(lambda: any(record.seconds > 0.4 for record in slow_records(caplog)))
         loops.extend(Health(worker.pulses, 0.4, "CONSUMER_").loops())
 
-    async def await_until_stalled(event: Envelope, session: Any) -> None:
-        await asyncio.to_thread(wait_until_stalled, event, session)
+    async def await_until_slow(event: Envelope, session: Any) -> None:
+        await asyncio.to_thread(wait_until_slow, event, session)
 
     app, transport, fields = Consumer("wallet", topics=[TOPIC]), MemoryTransport(), entry("slow")
-    handler: Any = await_until_stalled if asynchronous else wait_until_stalled
+    handler: Any = await_until_slow if asynchronous else wait_until_slow
     app.on("slow")(handler)
     transport.add(TOPIC, fields)
     worker = start(app, transport, standstill_seconds=0.4)
@@ -47,11 +47,10 @@ def test_slow_handler_is_logged_while_it_runs(
     for record in records:
         assert (record.consumer, record.handler) == ("wallet", handler.__qualname__)
         assert (record.event_type, record.event_id, record.limit_seconds) == ("slow", event_id, 0.4)
-        assert ("CONSUMER_STANDSTILL_SECONDS" in record.getMessage()) == (record.action == "handler_slow")
+        assert ("timeout_seconds" in record.getMessage()) == (record.action == "handler_slow")
     [loop] = loops
-    assert loop.status == "stands still"
+    assert loop.seconds > 0.4
     assert event_id in loop.why
-    assert "CONSUMER_STANDSTILL_SECONDS" in loop.hint
 
 
 def test_a_longer_timeout_raises_the_limit(

@@ -46,12 +46,14 @@ def test_run_keeps_the_application_handlers(
     command = [sys.executable, "-m", "consumer", "run", "app:app", *options]
     with Child(command, env=os.environ | environment, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         try:
-            eventually(lambda: "started" in file.read_text())
+            eventually(lambda: "startup check" in file.read_text())
             process.terminate()
             _, console = process.communicate(timeout=60)
         finally:
             process.kill()
-    assert file.read_text().count("consumer app stopped") == console.count("action=consumer_stopped") == 1
+    assert file.read_text().count("startup check") == console.count("startup check") > 0
+    assert console.count("action=consumer_stopped") == 1
+    assert ("consumer app stopped" in file.read_text()) == ("--processes" not in options)  # the supervisor logs it
 
 
 def add_console(monkeypatch: pytest.MonkeyPatch, logger_name: str, level: int = logging.NOTSET) -> logging.Handler:

@@ -63,12 +63,12 @@ def test_o_96_idle_processes_are_healthy(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_96_hung_handler_fails_liveness(site: ConsumerHarness) -> None:
+def test_o_96_hung_handler_fails_readiness(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = ProbedProcess(site, *CONSUMER, stall_seconds=SHORT_TIMEOUT, GATE=str(gate))
     consumer.wait_for("ok")
     site.add(1)
-    consumer.wait_for("stands still", r"credited.* for \d+ s$")
+    consumer.wait_for("waits", r"credited.* for \d+ s$")
     gate.touch()
     consumer.wait_for("ok")
     consumer.process.send_signal(signal.SIGSTOP)

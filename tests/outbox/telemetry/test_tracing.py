@@ -389,7 +389,6 @@ assert tracing.current_headers() == {}
 with tracing.HandlerSpan("c", [], str):
     pass
 assert tracing.traced(lambda transport, parts: parts)(None, 1) == 1
-tracing.flush()
 assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

@@ -87,12 +87,6 @@ class DjangoDatabase(Database):
         with suppress(Error), RequestCycle():
             pass
 
-    def disconnect(self) -> None:
-        wrapper: Any = connections[self._alias]
-        wrapper.close()
-        if getattr(wrapper, "pool", None):
-            wrapper.close_pool()
-
 
 class _DjangoScope(Scope):
     def __init__(self, wrapper: Any, loan: Loan) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
-from urllib.parse import quote, urlencode
 
 from sqlalchemy import Connection, Engine, Pool, event
 from sqlalchemy.event.attr import _ListenerCollection
@@ -49,11 +48,9 @@ class EngineDatabase(Database):
             DivertedPool(self.engine.pool, _lend, needs_loop_pool=self.is_async and driver.is_postgresql)
 
     def url(self) -> str:
-        url = self.engine.url
         if not self._driver_class.is_postgresql:
             raise SettingsError("database: must be PostgreSQL; only a Rehearsal can use SQLite")
-        address = url.set(drivername="postgresql", query={}).render_as_string(hide_password=False).replace(" ", "%20")
-        return f"{address}?{urlencode(url.normalized_query, doseq=True, quote_via=quote)}".removesuffix("?")
+        return self.engine.url.set(drivername="postgresql+psycopg").render_as_string(hide_password=False)
 
     def check_out(self) -> Driver:
         return in_greenlet(self._check_out) if self.is_async else self._check_out()
@@ -123,9 +120,6 @@ class EngineDatabase(Database):
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
         return (AsyncSession, *config.async_classes)[-1](self._bind)
-
-    def disconnect(self) -> None:
-        self.engine.dispose(close=not self.is_async)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):

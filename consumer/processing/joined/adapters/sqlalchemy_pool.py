@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import Pool, PoolResetState
 
 from consumer.processing.errors import sqlstate
-from consumer.processing.event_loop import is_on_loop
+from consumer.processing.event_loop import is_on_own_loop
 from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.greenlets import in_greenlet
@@ -24,7 +24,7 @@ class DivertedPool:
 
     Args:
         lend: Returns a view if the calling code runs in a handler that uses the given pool.
-        needs_loop_pool: Connections belong to one event loop, so the consumer's loop gets a copy of the pool.
+        needs_loop_pool: Connections belong to one event loop, so the consumer's own loop gets a copy of the pool.
     """
 
     def __init__(self, pool: Pool, lend: Callable[[Pool], PooledView | None], *, needs_loop_pool: bool) -> None:
@@ -41,7 +41,7 @@ class DivertedPool:
     def connect(self) -> Any:
         if view := self._lend(self._pool):
             return view
-        if not (self._needs_loop_pool and is_on_loop()):
+        if not (self._needs_loop_pool and is_on_own_loop()):
             return self._connect()
         self._loop_pool = self._loop_pool or self._recreate()  # at first use, to copy listeners that were added late
         return self._loop_pool.connect()
