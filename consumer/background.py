@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Self
 
@@ -15,6 +16,7 @@ import psycopg
 
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
+from consumer.processing.calls import thread_context
 from consumer.processing.event_loop import HandlerLoop, running_handlers
 from consumer.processing.joined.startup import default_settings
 from consumer.runtime.hosted import HostedWorker
@@ -163,7 +165,7 @@ class _ServiceThreads:
         observer: Observer | None,
     ) -> None:
         self._consumers, self._settings, self._relay_settings = consumers, settings, relay_settings
-        self._observer = observer
+        self._observer, self._context = observer, copy_context()
         self._relay: Relay | None = None
         self._workers: list[HostedWorker] = []
         self._threads: list[threading.Thread] = []
@@ -203,7 +205,11 @@ class _ServiceThreads:
                 self._settings.drain_seconds,
                 extra={"action": "drain_expired"},
             )
+            deadline = time.monotonic() + RELEASE_SECONDS
             _join([_release_in_thread(hosted.worker.abandon) for hosted in self._workers], RELEASE_SECONDS)
+            # A worker whose handlers were cancelled now ends its lifespan, which may need the application's loop.
+            if any(consumer.asynchronous and consumer.lifespan_function for consumer in self._consumers):
+                _join(self._threads, deadline - time.monotonic())
 
     def is_healthy(self) -> bool:
         if self.stopping.is_set() or self.errors or any(hosted.is_blocked for hosted in self._workers):
@@ -267,7 +273,7 @@ class _ServiceThreads:
                     extra={"action": "background_failed"},
                 )
 
-        thread = threading.Thread(target=work, name=name, daemon=True)
+        thread = threading.Thread(target=thread_context(self._context).run, args=(work,), name=name, daemon=True)
         thread.start()
         self._threads.append(thread)
 

@@ -11,7 +11,7 @@ from consumer.handlers import Registered
 from consumer.processing import timeouts
 from consumer.processing.async_calls import AsyncCall, TrackedSteps
 from consumer.processing.event_loop import has_ready_callbacks
-from consumer.processing.task_ownership import belongs_to_call
+from consumer.processing.task_ownership import is_application
 from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
@@ -71,7 +71,7 @@ class OwningCall(AsyncCall):
         if self.ended or not asyncio.iscoroutine(coroutine):
             return create(coroutine)
         steps = self._task_steps(coroutine)
-        steps.owned = belongs_to_call(coroutine, sys._getframe(1), self._package)
+        steps.owned = is_application(sys._getframe(1), self._package)
         task = create(steps)
         self._tasks[task] = steps
         task.add_done_callback(self._tasks.pop)

@@ -21,6 +21,8 @@ from outbox.envelope import encode_json
 from outbox.errors import HandlerMisuse
 
 _MAX_RESULT_BYTES = 64 << 10
+#: Context variables in which Flask and Django keep sessions and cache clients, which threads must not share.
+_THREAD_BOUND = ("flask.", "werkzeug.", "asgiref.")
 
 
 class Contained:
@@ -76,6 +78,15 @@ def own_context() -> contextvars.Context:
         django_orm.create_caches()
     context = contextvars.copy_context()
     context.run(copy_decimal_context)
+    return context
+
+
+def thread_context(parent: contextvars.Context) -> contextvars.Context:
+    """Return the context of a thread that runs handlers, so that they see what the application set at import."""
+    context = contextvars.Context()
+    for variable, value in parent.items():
+        if not variable.name.startswith(_THREAD_BOUND):
+            context.run(variable.set, value)
     return context
 
 

@@ -1,7 +1,7 @@
 """End the processes that a handler has started when its call is interrupted, or when the worker has to exit.
 
-The operating system cannot say which of several concurrent calls started a process. `subprocess.Popen` and
-`multiprocessing.Process` are therefore wrapped, and report to the call in whose context they run.
+The operating system cannot say which of several concurrent calls started a process. The standard library's process
+classes are therefore wrapped, and report to the call in whose context they run.
 """
 
 from __future__ import annotations
@@ -10,16 +10,19 @@ import os
 import subprocess
 import sys
 import threading
+from asyncio.subprocess import Process as AsyncProcess
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from multiprocessing.process import BaseProcess
 from typing import Any, NoReturn
 
 import psutil
 
 _current: ContextVar[ChildProcesses | None] = ContextVar("child_processes", default=None)
+_wrapping = threading.Lock()
 
 
 class ChildProcesses:
@@ -29,7 +32,8 @@ class ChildProcesses:
         self._processes: set[psutil.Process] = set()
 
     def __enter__(self) -> None:
-        _wrap_process_classes()
+        with _wrapping:
+            _wrap_process_classes()
         self._token = _current.set(self)
 
     def __exit__(self, *_: object) -> None:
@@ -70,8 +74,10 @@ def _kill(roots: Iterable[psutil.Process]) -> None:
 
 @cache
 def _wrap_process_classes() -> None:
-    subprocess.Popen.__init__ = _reporting(subprocess.Popen.__init__)  # type: ignore[method-assign]  # see above
-    BaseProcess.start = _reporting(BaseProcess.start)  # type: ignore[method-assign]  # see above
+    # uvloop starts processes without Popen.
+    for owner, name in ((subprocess.Popen, "__init__"), (BaseProcess, "start"), (AsyncProcess, "__init__")):
+        setattr(owner, name, _reporting(getattr(owner, name)))
+    ThreadPoolExecutor.submit = _passing_call(ThreadPoolExecutor.submit)  # type: ignore[method-assign]  # a wrapper
 
 
 def _reporting(start: Callable[..., None]) -> Any:
@@ -83,3 +89,22 @@ def _reporting(start: Callable[..., None]) -> Any:
             call._add(process.pid)
 
     return start_and_report
+
+
+def _passing_call(submit: Callable[..., Any]) -> Any:
+    """Executors, and so ``loop.run_in_executor``, do not pass the context to their threads."""
+
+    @wraps(submit)
+    def submit_in_call(executor: object, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        call = _current.get()
+        return submit(executor, partial(_run_in, call, function) if call else function, *arguments, **options)
+
+    return submit_in_call
+
+
+def _run_in(call: ChildProcesses, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    token = _current.set(call)
+    try:
+        return function(*arguments, **options)
+    finally:
+        _current.reset(token)

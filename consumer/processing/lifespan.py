@@ -81,11 +81,24 @@ class _Lifespan:
         if user not in self._users:  # do not wait for another worker's start-up
             return
         with self._lock:
-            if self._running and self._users == {user}:
-                running, self._running = self._running, None
-                if error := running.stop():
-                    _log_failure(consumer, error)
-            self._users.discard(user)  # last, so that a release from another thread waits for the end
+            self._users.discard(user)
+            if not self._users:
+                self._end(consumer)
+
+    def end(self, consumer: Consumer) -> None:
+        with self._lock:
+            self._end(consumer)
+
+    def _end(self, consumer: Consumer) -> None:
+        running, self._running = self._running, None
+        if running and (error := running.stop()):
+            _log_failure(consumer, error)
+
+
+def end_lifespans() -> None:
+    """Before the process exits under running handlers: end every lifespan, or wait for its end."""
+    for consumer, lifespan in list(_lifespans.items()):
+        lifespan.end(consumer)
 
 
 def _log_failure(consumer: Consumer, error: BaseException) -> None:

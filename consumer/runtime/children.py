@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
 from consumer.handlers import Consumer
-from consumer.processing.child_processes import exit_after
-from consumer.runtime.forking import EXIT_SECONDS, Forker
+from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.shutdown import draining
 from consumer.runtime.slots import ConsumerSlot, heartbeats
@@ -43,9 +42,7 @@ def describe_and_check(forker: Forker, load: Load, check: Check, supervisor: Con
     forker.on_parent_exit(lambda: os._exit(1))
     with supervisor:
         supervisor.send(Description([consumer.name for consumer in consumers], settings, dict(os.environ)))
-    code = check(consumers, settings)
-    exit_after(EXIT_SECONDS, code)
-    return code
+    return check(consumers, settings)
 
 
 def run_workers(

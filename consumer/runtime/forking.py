@@ -9,7 +9,6 @@ Ctrl-C reaches every process; children ignore it and let the parent stop them.
 
 from __future__ import annotations
 
-import atexit
 import os
 import select
 import signal
@@ -21,11 +20,12 @@ from functools import cache
 from typing import Final, NoReturn
 
 from consumer.processing.child_processes import exit_after
+from consumer.runtime.shutdown import run_exit_handlers
 from outbox.errors import OutboxError
 from outbox.telemetry.logs import print_error, print_exception
 
-#: Time for the interpreter's clean-up in a child that the parent is waiting for. A non-daemon thread would prolong it.
-EXIT_SECONDS: Final = 5.0
+#: The longest that an exiting child waits for the application's non-daemon threads.
+_THREAD_SECONDS: Final = 3.0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 
 
@@ -90,17 +90,25 @@ def ignore_signal(_number: int, _frame: object) -> None:
 
 def _exit_with(work: Callable[[], int]) -> NoReturn:
     """Exit as the interpreter would, but without returning to the parent's callers, which have their own clean-up."""
-    code = 1
+    code, finishing = 1, threading.Lock()
+
+    def finish() -> NoReturn:
+        finishing.acquire()
+        try:
+            run_exit_handlers()
+        finally:
+            os._exit(code)
+
     try:
         code = _exit_code_of(work)
-        if code:
-            exit_after(EXIT_SECONDS, code)
+        if code:  # its replacement must not wait for an atexit handler that hangs
+            exit_after(2 * _THREAD_SECONDS, code)
+        timer = threading.Timer(_THREAD_SECONDS, finish)
+        timer.daemon = True
+        timer.start()
         threading._shutdown()  # type: ignore[attr-defined]  # as multiprocessing does
-        atexit._run_exitfuncs()
-        for stream in (sys.stdout, sys.stderr):
-            stream.flush()
     finally:
-        os._exit(code)
+        finish()
 
 
 def _exit_code_of(work: Callable[[], int]) -> int:

@@ -7,15 +7,18 @@ The next worker finds committed events in the ledger, including one whose COMMIT
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from consumer.processing.child_processes import exit_after, exit_now
+from consumer.processing.lifespan import end_lifespans
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
 
@@ -23,10 +26,10 @@ _log = logging.getLogger("consumer.drain")
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
-#: Time allowed after the deadline for cancelled handlers, releasing deliveries and the lifespan's end.
+#: Time allowed after the deadline for cancelled handlers, releasing deliveries and the application's clean-up.
 RELEASE_SECONDS = 5.0
 #: Time for an abandoned worker to return, if its handlers have ended.
-_RETURN_SECONDS = 0.5
+_RETURN_SECONDS = 0.25
 
 
 @contextlib.contextmanager
@@ -60,7 +63,9 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
         exit_after(RELEASE_SECONDS, EXIT_CODE)
         try_release(worker.abandon)
         if not finished.wait(_RETURN_SECONDS):
-            exit_now(EXIT_CODE)
+            end_lifespans()
+        run_exit_handlers()
+        exit_now(EXIT_CODE)
 
     watchdog = threading.Thread(target=watch, name="drain", daemon=True)
     watchdog.start()
@@ -70,8 +75,15 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
         finished.set()
         requests.put(None)
         if expired.is_set():
-            watchdog.join()
-            raise SystemExit(EXIT_CODE)  # every handler has ended, so the interpreter can clean up
+            watchdog.join()  # that thread sets the exit code
+
+
+def run_exit_handlers() -> None:
+    """Run the ``atexit`` handlers and flush the standard streams, for an exit that bypasses the interpreter's."""
+    atexit._run_exitfuncs()  # as multiprocessing does
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
 
 
 def try_release(release: Callable[[], None]) -> None:

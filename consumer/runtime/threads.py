@@ -10,8 +10,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 
 from consumer.handlers import Consumer
+from consumer.processing.calls import thread_context
 from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -80,7 +82,8 @@ class WorkerPool:
             results.put(error)
 
         for name, worker in zip(self.pulses, self._workers, strict=True):
-            threading.Thread(target=work, args=(name, worker), name=name, daemon=True).start()
+            context = thread_context(copy_context())
+            threading.Thread(target=context.run, args=(work, name, worker), name=name, daemon=True).start()
         failure, deadline = None, float("inf")
         for _ in self._workers:
             try:

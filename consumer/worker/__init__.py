@@ -10,7 +10,7 @@
 - `groups` or `concurrent`: runs handlers in the worker's thread, or several at once. Both end in `settlement`.
 - `batch_size`, `progress`: sizing and reporting of each group of deliveries.
 - `lanes`, `sequencer`, `deferred`: one reader per lane, and deliveries in stream order, for `Order.KEY`.
-- `slow_handlers`: logs handler calls that approach the liveness limit.
+- `slow_handlers`: logs slow handler calls.
 - `shared_state`, `crash_recovery`: identify the cause of a crash and recover its deliveries.
 - `isolation`: one suspected poison message at a time per process.
 - `pause`: polls for an operator's pause.

@@ -185,7 +185,7 @@ class Worker:
                 self._held.release([d for d in self._held.all() if id(d) not in working])
 
     def abandon(self) -> None:
-        """Roll back the open transactions, cancel async handlers, release all deliveries and end the lifespan.
+        """Roll back the open transactions, cancel async handlers and release all deliveries.
 
         Call from another thread, before the process exits. The deliveries are not counted, and events already committed
         are deduplicated on redelivery.
@@ -203,7 +203,6 @@ class Worker:
                     self._held.release(self._held.all())
         finally:
             self._fetcher.close()
-            self._lifespan.release()
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""

@@ -7,12 +7,14 @@ import logging
 import signal
 import threading
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any
 
 import psycopg
 import pytest
 import sqlalchemy
+import uvloop
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import text
@@ -271,13 +273,9 @@ def test_invalid_arguments_are_refused() -> None:
         BackgroundServices([wallet])  # type: ignore[arg-type]
 
 
-def uvloop_factory() -> asyncio.AbstractEventLoop:
-    return pytest.importorskip("uvloop").new_event_loop()
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "loop_factory", [asyncio.new_event_loop, pytest.param(uvloop_factory, marks=pytest.mark.extended)]
+    "loop_factory", [asyncio.new_event_loop, pytest.param(uvloop.new_event_loop, marks=pytest.mark.extended)]
 )
 @pytest.mark.parametrize("concurrency", [1, 4])
 @pytest.mark.parametrize("kind", ["without", "own connection", "joined"])
@@ -355,3 +353,65 @@ def test_async_handler_that_outlasts_the_drain_is_cancelled_before_the_block_end
 
     asyncio.run(main())
     assert shop.query("SELECT FROM message_failures UNION ALL SELECT FROM processed_messages") == 0
+
+
+@pytest.mark.long
+def test_lifespan_outlasts_a_sync_handler_that_outlasts_the_drain(shop: Shop) -> None:
+    ended = threading.Event()
+
+    def lifespan() -> Iterator[None]:
+        yield
+        ended.set()
+
+    shop.consumer = Consumer("shop", topics=["orders"])
+    shop.consumer.on("placed", raw=True)(shop.handle)
+    shop.consumer.lifespan(lifespan)
+    with shop.services(drain_seconds=0.05):
+        shop.order()
+        assert shop.entered.wait(60)
+    assert not ended.is_set()
+    shop.gate.set()
+    assert ended.wait(60)
+
+
+def test_after_commit_hooks_leave_the_applications_executor_free(shop: Shop) -> None:
+    url = sqlalchemy.make_url(shop.urls["database_url"]).set(drivername="postgresql+asyncpg")
+    engine, resolved = create_async_engine(url), threading.Event()
+    shop.consumer = Consumer("shop", topics=["orders"], database=engine)
+
+    @shop.consumer.on("placed", timeout_seconds=30)
+    async def placed(event: Envelope, session: Any) -> None:
+        def notify(_session):
+            asyncio.ensure_future(asyncio.to_thread(resolved.set))  # noqa: RUF006 - the consumer awaits it
+
+        sqlalchemy.event.listen(session.sync_session, "after_commit", notify)
+        await session.execute(text("SELECT 1"))
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with shop.services(), asyncio.timeout(20):
+            shop.order()
+            while not resolved.is_set():
+                await asyncio.sleep(0.01)
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert resolved.is_set()
+
+
+@pytest.mark.extended
+def test_time_out_kills_a_process_that_uvloop_started(shop: Shop) -> None:
+    processes = []
+
+    @shop.consumer.on("convert", timeout_seconds=1, retry=Retry(attempts=1))
+    async def convert(event: Envelope) -> None:
+        processes.append(await asyncio.create_subprocess_exec("sleep", "100"))
+        await processes[0].wait()
+
+    async def main() -> None:
+        async with shop.services():
+            shop.order("convert")
+            await asyncio.to_thread(eventually, lambda: processes and processes[0].returncode == -signal.SIGKILL)
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(main())

@@ -23,7 +23,7 @@ class Database(ABC):
     """The value of ``Consumer(database=…)``.
 
     Attributes:
-        is_async: Its connections work only on the process's event loop.
+        is_async: Its connections work only on the handlers' event loop.
         serves_async_handlers: It is synchronous, but keeps its statements off that loop.
     """
 

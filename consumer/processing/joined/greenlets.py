@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import queue
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -19,6 +20,10 @@ _T = TypeVar("_T")
 #: Time after which `repeat_on_loop` returns to its caller, which has checks that would block the loop.
 _REPEAT_SECONDS = 0.05
 
+#: Work for the thread that waits in `repeat_on_loop`. None ends its wait.
+_Requests = queue.SimpleQueue[Callable[[], None] | None]
+_requests: contextvars.ContextVar[_Requests] = contextvars.ContextVar("requests")
+
 
 def in_greenlet(work: Callable[..., _T], *arguments: Any) -> _T:
     """Call `work` on the event loop. A caller that is on the loop is already in a greenlet."""
@@ -26,33 +31,48 @@ def in_greenlet(work: Callable[..., _T], *arguments: Any) -> _T:
 
 
 def outside_loop(work: Callable[..., _T], *arguments: Any) -> _T:
-    """Call a blocking function. From a greenlet on the event loop, that takes another thread."""
-    return sqlalchemy.util.await_only(asyncio.to_thread(work, *arguments)) if is_on_loop() else work(*arguments)
+    """Call a blocking function. In `repeat_on_loop`, the waiting thread does: an executor could be exhausted."""
+    if not is_on_loop():
+        return work(*arguments)
+    future: Future[_T] = Future()
+
+    def request() -> None:
+        try:
+            future.set_result(work(*arguments))
+        except BaseException as error:
+            future.set_exception(error)
+
+    future.set_running_or_notify_cancel()
+    _requests.get().put(request)
+    return sqlalchemy.util.await_only(asyncio.wrap_future(future))
 
 
 def repeat_on_loop(work: Callable[[], bool]) -> None:
     """Call `work` for a short time, while it returns True. Each call has its own task and a copy of this context."""
     loop, context, deadline = handler_loop(), contextvars.copy_context(), time.monotonic() + _REPEAT_SECONDS
-    finished: Future[None] = Future()
-    tasks = []  # the loop keeps only weak references
+    requests: _Requests = queue.SimpleQueue()
+    context.run(_requests.set, requests)
+    tasks: list[asyncio.Task[None]] = []
 
     def start() -> None:
         tasks.append(loop.create_task(call(), context=context.copy()))
+        tasks[-1].add_done_callback(end_if_last)
 
     async def call() -> None:
-        try:
-            if await sqlalchemy.util.greenlet_spawn(work) and time.monotonic() < deadline:
-                start()
-            else:
-                finished.set_result(None)
-        except BaseException as error:
-            finished.set_exception(error)
+        if await sqlalchemy.util.greenlet_spawn(work) and time.monotonic() < deadline:
+            start()
+
+    def end_if_last(task: asyncio.Task[None]) -> None:
+        if task is tasks[-1]:
+            requests.put(None)
 
     loop.call_soon_threadsafe(start)
     try:
-        finished.result()
+        while request := requests.get():
+            request()
     finally:
         deadline = 0.0  # after KeyboardInterrupt, no further call may start
+    tasks[-1].result()
 
 
 class TaskLock(AbstractContextManager[None]):

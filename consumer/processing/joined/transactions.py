@@ -157,7 +157,7 @@ class JoinedTransactions:
             if not chains:
                 self._call(driver.commit)
         except psycopg.Error as error:
-            if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates every statement whenever it sees DDL
+            if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates all after DROP, ALTER or ROLLBACK
                 self._scripts.may_prepare, self._loses_prepared = False, True
             if invocation:
                 invocation.loan.failure = error

@@ -2,6 +2,6 @@
 
 - `dispatcher`: the worker's own thread, which fetches deliveries and acknowledges the finished ones.
 - `backlog`: decides which of the fetched deliveries may start.
-- `pool`: runs them in threads, or as tasks on the process's event loop.
+- `pool`: runs them in threads, or as tasks on the event loop.
 - `threads`: the handler threads.
 """

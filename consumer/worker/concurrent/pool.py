@@ -55,7 +55,7 @@ class HandlerPool:
         self._processors: list[Processor] = []  # one per connection
         self._idle_processors: list[Processor] = []
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
-        self._context = contextvars.Context()  # of async calls; the thread or task that starts one may have run another
+        self._context = contextvars.Context()  # the worker's; whoever starts a call may be in an earlier call's
         self._started: dict[int, Entry] = {}
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
@@ -162,7 +162,7 @@ class HandlerPool:
                 break
             handler = heap[0].item.handler
             needs_thread = heap is backlog.transactional or not (handler and handler.asynchronous)
-            if needs_thread and not self._threads.reserve(self._busy_threads + 1):
+            if needs_thread and not self._threads.reserve(self._busy_threads + 1, self._context):
                 break
             entries = self._take_chunk(heap) if heap is backlog.transactional else [heapq.heappop(heap)]
             self._started.update((entry.number, entry) for entry in entries)

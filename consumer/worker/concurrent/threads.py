@@ -9,8 +9,9 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable
+from contextvars import Context
 
-from consumer.processing.event_loop import HandlerLoop, selected_loop
+from consumer.processing.calls import thread_context
 from consumer.processing.invocation import close_thread
 
 
@@ -21,12 +22,12 @@ class HandlerThreads:
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._count = 0
 
-    def reserve(self, count: int) -> bool:
-        """Ensure that `count` threads exist. Return False if the operating system refuses another."""
+    def reserve(self, count: int, context: Context) -> bool:
+        """Ensure that `count` threads exist, new ones in `context`. Return False if the system refuses another."""
         while self._count < count:
             try:
                 name = f"worker-{self._count}"
-                threading.Thread(target=self._work, args=(selected_loop(),), name=name, daemon=True).start()
+                threading.Thread(target=thread_context(context).run, args=(self._work,), name=name, daemon=True).start()
             except RuntimeError:
                 if not self._count:
                     raise
@@ -44,11 +45,10 @@ class HandlerThreads:
             self._tasks.put(None)
         self._count = 0
 
-    def _work(self, loop: HandlerLoop) -> None:
+    def _work(self) -> None:
         try:
-            with loop.selected():
-                while task := self._tasks.get():
-                    task()
-                    del task  # its events must not stay in memory while the thread is idle
+            while task := self._tasks.get():
+                task()
+                del task  # its events must not stay in memory while the thread is idle
         finally:
             close_thread()

@@ -213,8 +213,8 @@ def start(callback):
 
 def start_in_library(callback: Callable[[], Any]) -> asyncio.Task[Any]:
     """Await a callback in a task of a client library."""
-    library: dict[str, Any] = {"__name__": "client"}
-    exec(LIBRARY, library)  # noqa: S102 - a constant
+    library: dict[str, Any] = {"__name__": "httpx.client"}
+    exec(compile(LIBRARY, "/lib/site-packages/httpx/client.py", "exec"), library)  # noqa: S102 - a constant
     return library["start"](callback)
 
 

@@ -175,7 +175,8 @@ def test_each_call_starts_from_the_same_context(app):
     send(app.site, *["set"] * 12)
     app.start("""
         customer = contextvars.ContextVar("customer", default="nobody")
-        decimal.getcontext()
+        customer.set("imported")
+        decimal.getcontext().prec = 12
 
         @wallet.job("set")
         JOB set_context(ARGUMENTS):
@@ -184,7 +185,29 @@ def test_each_call_starts_from_the_same_context(app):
             decimal.getcontext().prec = 2
             SLEEP(0.01)
     """)
-    assert set(app.lines("seen", 12)) == {"nobody 28"}
+    assert set(app.lines("seen", 12)) == {"imported 12"}
+
+
+@pytest.mark.parametrize("app", [("sync-without", "concurrent")], indirect=True)
+def test_threads_share_no_flask_context_and_reuse_their_own_django_cache(app):
+    send(app.site, *["use"] * 12)
+    app.start("""
+        import django.conf, flask
+        django.conf.settings.configure()
+        from django.core.cache import caches
+        flask.Flask("shop").app_context().push()
+        used = [caches["default"]]
+
+        @wallet.job("use")
+        JOB use(ARGUMENTS):
+            used.append(caches["default"])
+            log("seen", flask.has_app_context(), threading.get_ident(), id(used[-1]))
+            SLEEP(0.01)
+    """)
+    seen = [line.split() for line in set(app.lines("seen", 12))]
+    contexts, threads, caches = map(set, zip(*seen, strict=True))
+    assert contexts == {"False"}
+    assert len(seen) == len(threads) == len(caches)
 
 
 @modes()
@@ -211,6 +234,21 @@ def test_a_graceful_exit_runs_atexit_handlers_and_finishes_threads(app):
     assert [len(app.lines(name)) for name in ("flushed", "uploaded")] == [5, 5]
 
 
+@pytest.mark.parametrize("app", [("sync", "supervised")], indirect=True)
+def test_a_thread_that_never_ends_does_not_prevent_a_graceful_exit(app):
+    send(app.site, "refresh")
+    process = app.start("""
+        @wallet.job("refresh")
+        JOB refresh(ARGUMENTS):
+            threading.Timer(600, print).start()
+            atexit.register(log, "flushed")
+            log("started")
+    """)
+    app.lines("started", 1)
+    process.terminate()
+    assert (process.wait(60), len(app.lines("flushed"))) == (0, 1)
+
+
 @modes()
 def test_the_end_of_the_drain_cleans_up_and_releases_the_job(app):
     send(app.site, "export")
@@ -219,6 +257,8 @@ def test_the_end_of_the_drain_cleans_up_and_releases_the_job(app):
         JOB clients():
             yield
             log("ended", os.getpid())
+
+        atexit.register(lambda: log("flushed", os.getpid()))
 
         @wallet.job("export")
         JOB export(ARGUMENTS):
@@ -234,6 +274,7 @@ def test_the_end_of_the_drain_cleans_up_and_releases_the_job(app):
     process.terminate()
     assert process.wait(60) == 75
     assert worker in app.lines("ended")
+    assert worker in app.lines("flushed")
     assert len(app.lines("cleaned")) == app.kind.startswith("async")  # a blocking call cannot be cancelled
     eventually(lambda: not is_running(converter))
     assert (app.site.delivered(), app.site.dead(), app.site.waiting()) == ([0], 0, 0)
@@ -243,7 +284,7 @@ def test_the_end_of_the_drain_cleans_up_and_releases_the_job(app):
 @modes()
 def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
     process = app.start("""
-        from concurrent.futures import ProcessPoolExecutor
+        from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
         shared, servers = ProcessPoolExecutor(1, multiprocessing.get_context("fork")), []
 
         @wallet.job("serve", timeout_seconds=60)
@@ -251,13 +292,14 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
             servers.append(subprocess.Popen(["sleep", "60"]))
             log("server", servers[-1].pid)
 
-        @wallet.job("convert", timeout_seconds=1)
+        @wallet.job("convert", timeout_seconds=2)
         JOB convert(ARGUMENTS):
             log("shared", shared.submit(os.getpid).result())
             forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
             forked.start()
             log("converters", forked.pid)
             command = "sleep 60 & echo $! >> converters.log; wait"
+            ThreadPoolExecutor().submit(subprocess.run, command, shell=True)
             if KIND.startswith("async"):
                 AWAIT (AWAIT asyncio.create_subprocess_shell(command)).wait()
             else:
@@ -268,8 +310,8 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
     [server] = app.lines("server", 1)
     send(app.site, "convert")
     [error] = app.errors(1)
-    assert "exceeded timeout_seconds=1" in error
-    eventually(lambda: not any(map(is_running, app.lines("converters", 2))))
+    assert "exceeded timeout_seconds=2" in error
+    eventually(lambda: not any(map(is_running, app.lines("converters", 3))))
     assert (is_running(server), is_running(app.lines("shared")[0]), app.lines("continued")) == (True, True, [])
     os.kill(int(server), signal.SIGKILL)
     process.terminate()
@@ -386,43 +428,48 @@ def test_a_process_that_dies_of_a_real_time_signal_is_replaced(app):
     assert parent.poll() is None
 
 
-SERVICES = {
-    "given_the_session": """
+SERVICE = """
 import asyncio
-async def later(session):
+
+async def write():
     await asyncio.sleep(0.2)
-def start(session):
-    asyncio.create_task(later(session))
-""",
-    "with_its_own_sessions": """
-import asyncio
-from repository import save
-def start(_session):
-    asyncio.create_task(asyncio.sleep(0.2))
-""",
-    "repository": "from sqlalchemy.ext.asyncio import async_sessionmaker\ndef save(): ...",
-    "client": "import asyncio\ndef start(_session):\n    start.task = asyncio.create_task(asyncio.sleep(600))",
-}
+    import psycopg, os
+    with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
+        connection.execute("INSERT INTO effects (amount) VALUES (1)")
+
+def start():
+    start.task = asyncio.create_task(write())
+"""
+#: By name: the packages, and whether the metadata has a project URL.
+DISTRIBUTIONS = {"shop": (["shop", "sibling"], True), "internal": (["internal"], False), "client": (["client"], True)}
 
 
 @modes(lambda kind, runner: kind in ("async", "async-joined"))
 @pytest.mark.parametrize("folder", ["checkout", "site-packages"])
 def test_a_task_left_running_has_the_same_result_wherever_its_code_is_installed(app, folder):
-    (app.site.folder / folder).mkdir()
-    for name, source in SERVICES.items():
-        (app.site.folder / folder / f"{name}.py").write_text(source)
-    send(app.site, "given_the_session", "with_its_own_sessions", "client")
-    app.start(f"""
+    installed = app.site.folder / "site-packages"
+    for name, (packages, has_url) in DISTRIBUTIONS.items():
+        (about := installed / f"{name}-1.dist-info").mkdir(parents=True)
+        (about / "METADATA").write_text(
+            f"Name: {name}\nVersion: 1\n" + has_url * "Project-URL: Home, https://example.com"
+        )
+        (about / "top_level.txt").write_text("\n".join(packages))
+    (app.site.folder / folder).mkdir(exist_ok=True)
+    for name in ("sibling", "internal", "copied"):
+        (app.site.folder / folder / f"{name}.py").write_text(SERVICE)
+    (installed / "client.py").write_text(SERVICE)
+    send(app.site, "sibling", "internal", "copied", "client")
+    app.start("""
         import importlib, sys
-        sys.path.append(os.path.abspath("{folder}"))
+        sys.path += map(os.path.abspath, ["checkout", "site-packages"])
 
-        @wallet.job("given_the_session")
-        @wallet.job("with_its_own_sessions")
+        @wallet.job("sibling")
+        @wallet.job("internal")
+        @wallet.job("copied")
         @wallet.job("client")
         JOB start(ARGUMENTS):
-            importlib.import_module(job.type).start(session)
+            importlib.import_module(job.type).start()
     """)
-    eventually(lambda: app.site.pending() == app.site.unread() == 0 and app.site.dead())
-    errors = app.errors(2)
-    assert len(errors) == 2
-    assert all("left 1 of its tasks running" in error for error in errors)
+    eventually(lambda: app.site.pending() == app.site.unread() == 0 and app.site.state()[0])
+    assert ["left 1 of its tasks running" in error for error in app.errors(3)] == [True] * 3
+    assert app.site.state()[0] == 1  # the library's

@@ -243,7 +243,7 @@ def test_statement_ends_although_its_cancel_request_is_lost(bank, monkeypatch):
     assert bank.failures == [("HandlerTimeout", 1)]
 
 
-@pytest.mark.parametrize(("configured", "expected"), [("0", "61s"), ("5s", "5s"), ("2min", "61s")])
+@pytest.mark.parametrize(("configured", "expected"), [("0", "60500ms"), ("5s", "5s"), ("2min", "60500ms")])
 def test_timeout_never_lengthens_the_applications_statement_timeout(bank, configured, expected):
     app = Application(bank, "psycopg", connect_args={"options": f"-c statement_timeout={configured}"})
     seen = []
