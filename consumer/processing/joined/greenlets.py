@@ -8,7 +8,7 @@ import queue
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, TypeVar
 
 import sqlalchemy
@@ -80,9 +80,18 @@ class TaskLock(AbstractContextManager[None]):
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._waiters = 0
 
     def __enter__(self) -> None:
-        sqlalchemy.util.await_only(self._lock.acquire())
+        if not (self._lock.locked() or self._waiters):  # it cannot suspend, so save the switches between greenlets
+            with suppress(StopIteration):
+                self._lock.acquire().send(None)
+            return
+        self._waiters += 1
+        try:
+            sqlalchemy.util.await_only(self._lock.acquire())
+        finally:
+            self._waiters -= 1
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
