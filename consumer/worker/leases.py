@@ -1,7 +1,7 @@
 """Renew the leases of retries that no row lock protects.
 
 A running transactional retry locks its ``message_failures`` row, which other workers skip. A job without a transaction
-has no such lock, and neither has a retry that waits for a free handler.
+has no such lock, and neither has a retry that waits behind another or for a free handler.
 """
 
 from __future__ import annotations
@@ -31,13 +31,11 @@ class LeaseRenewal:
 
     def __init__(self, context: WorkerContext, processor: Processor, held: Callable[[], Sequence[Delivery]]) -> None:
         self._processor, self._held, self._seconds = processor, held, context.settings.claim_seconds
-        self._is_needed = context.settings.concurrency > 1 or not context.consumer.is_transactional
         self._task = BackgroundTask("renew-leases", self._seconds / _RENEWALS, lambda: bool(held()), self._renew)
 
     def keep(self) -> None:
         """Renew leases until no deliveries are held."""
-        if self._is_needed:
-            self._task.start()
+        self._task.start()
 
     def close(self) -> None:
         self._task.close()

@@ -186,7 +186,8 @@ class SteppedWorker(Stepped):
         read = self._transport.read
         _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
         self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
-        _replace(self._worker._held.claims, "keep", lambda: None)  # no background renewal
+        for renewal in (self._worker._held.claims, self._worker._held._leases):
+            _replace(renewal, "keep", lambda: None)  # no background thread
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows

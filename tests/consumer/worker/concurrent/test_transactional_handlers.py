@@ -213,3 +213,22 @@ def test_suspected_poison_message_runs_alone(harness):
 def test_invalid_limit_is_refused(name, value):
     with pytest.raises(SettingsError, match=f"CONSUMER_{name.upper()}"):
         ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused", **{name: value})
+
+
+def test_retries_that_wait_behind_a_slow_one_keep_their_leases_without_concurrency(harness, monkeypatch):
+    monkeypatch.setattr("consumer.worker.leases._RENEWALS", 12_000)  # every 50 ms
+    gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"])
+    failing = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=3600, longest_seconds=3600))
+    failing.on("credited")(lambda event, session: 1 / 0)
+    consumer.on("credited")(lambda event, session: gate.hold(event))
+    harness.events(2)
+    worker = harness.worker(failing)
+    eventually(lambda: (worker.run_once(), harness.count("SELECT count(*) FROM message_failures") == 2)[1])
+    harness.sql.execute("UPDATE message_failures SET next_attempt_at = now()")
+    harness.start(consumer, claim_seconds=600)
+    eventually(lambda: gate.inside)
+    latest = "SELECT max(next_attempt_at) FROM message_failures WHERE lease IS NOT NULL"
+    expiry = harness.count(latest)
+    eventually(lambda: harness.count(latest) > expiry)
+    gate.open()
+    harness.applied(2)
