@@ -57,7 +57,8 @@ class Maintenance:
         self._scheduler = scheduler = Scheduler()
         self._partitions_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_partitions, Timer(due_at))
         scheduler.every(0, subscription.refresh)  # validates the settings before anything is purged
-        self._retention_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_retention, Timer(due_at))
+        # Due at every start, because it registers the topics, which a predecessor may not have reached.
+        self._retention_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_retention)
         self._stream_cleanup_timer = scheduler.every(_STREAM_CLEANUP_SECONDS, self._maintain_streams, Timer(due_at))
 
     def run_due(self) -> None:

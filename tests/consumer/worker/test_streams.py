@@ -6,7 +6,7 @@ import hashlib
 import logging
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from decimal import Decimal
 from typing import Any
 
@@ -21,13 +21,15 @@ from consumer import Consumer, Envelope, Order
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.shared_state import WorkerState
 from outbox import Event, Writer
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportError
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamTransport, stream_of
 from tests.support.catalog import existing_partitions
+from tests.support.probing import refusing_port
 from tests.support.restore import records
 from tests.support.stream_harness import StreamHarness, drain, event
 from tests.support.waiting import eventually
@@ -378,3 +380,14 @@ def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog
     ledger, reports = messages("first_applied")
     assert "ledger" in ledger
     assert "reports" in reports
+
+
+def test_replacement_registers_its_topic_if_redis_was_down_at_the_first_start(site: StreamHarness) -> None:
+    state, unreachable = WorkerState.private(), {"redis_url": f"redis://127.0.0.1:{refusing_port()}"}
+    first = Worker(wallet(), ConsumerSettings(**site.addresses | unreachable), note=state)
+    with closing(first), pytest.raises(TransportError):
+        first.run_once()
+    state.clear()
+    with closing(Worker(wallet(), ConsumerSettings(**site.addresses, block_seconds=0.01), note=state)) as replacement:
+        replacement.run_once()
+    assert site.count("SELECT count(*) FROM consumer_retention") == 1
