@@ -79,7 +79,7 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
 
 
 class ConcurrentReleaseTransport(MemoryTransport):
-    """The shutdown thread starts releasing deliveries while the worker closes."""
+    """The shutdown thread is still releasing deliveries when the worker closes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,12 +90,6 @@ class ConcurrentReleaseTransport(MemoryTransport):
     def _release(self) -> None:
         assert self.worker
         self.worker.hand_back_unstarted()
-
-    def forget_consumers(self, *arguments: Any) -> list[str]:
-        if self.worker and not self.early.ident:
-            self.early.start()
-            eventually(lambda: self.calls)
-        return super().forget_consumers(*arguments)
 
     def hand_back(self, *arguments: Any) -> None:
         if threading.current_thread() is self.early:
@@ -115,6 +109,8 @@ def test_close_waits_for_a_concurrent_release(database: Database, start: Callabl
     worker.run_once()
     transport.worker = worker
     worker.stop()
+    transport.early.start()
+    eventually(lambda: transport.calls)
     worker.close()
     transport.early.join()
     assert transport.calls == ["begins", "ends", "closed"]

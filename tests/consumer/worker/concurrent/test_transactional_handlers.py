@@ -174,12 +174,15 @@ def test_abandon_rolls_back_every_running_handler(harness):
     assert harness.effects == 3
 
 
-def test_liveness_fails_while_one_handler_is_stuck(harness):
+def test_slow_handlers_fail_readiness_only_when_they_fill_every_slot(harness):
     gate = harness.gate()
     harness.events(1)
     worker = harness.start(gated(gate), concurrency=2, standstill_seconds=0.2)
     health = Health(worker.pulses, 3600)  # so that only the handler's own limit can be exceeded
-    eventually(lambda: any(loop.status == "stands still" and "credit" in loop.why for loop in health.loops()))
+    eventually(lambda: health.operation_seconds()["worker-0"] > 0.5)
+    assert [(loop.status, "credit" in loop.why) for loop in health.loops()] == [("ok", True)]
+    harness.events(1)
+    eventually(lambda: health.loops()[0].status == "waits")
     gate.open()
     eventually(lambda: health.loops()[0].status == "ok")
 
