@@ -140,7 +140,9 @@ def running_handlers(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 def is_on_loop() -> bool:
     """Return whether the calling thread is running an event loop that runs handlers."""
-    return is_on_own_loop() or _running_loop() in _application_loops
+    loop = _running_loop()
+    # The selected loop counts by itself, because an abandoned call can outlast `running_handlers`.
+    return loop is not None and (is_on_own_loop() or loop is _selected.get().application or loop in _application_loops)
 
 
 def is_on_own_loop() -> bool:

@@ -8,7 +8,7 @@ import signal
 import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import psycopg
@@ -415,3 +415,32 @@ def test_time_out_kills_a_process_that_uvloop_started(shop: Shop) -> None:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main())
+
+
+@pytest.mark.long
+def test_handler_that_cleans_up_after_the_block_does_not_block_the_loop(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr("consumer.processing.event_loop._CANCEL_SECONDS", 0.05)
+    url = sqlalchemy.make_url(shop.urls["database_url"]).set(drivername="postgresql+asyncpg")
+    engine, left, returned = create_async_engine(url), asyncio.Event(), threading.Event()
+    shop.consumer = Consumer("shop", topics=["orders"], database=engine)
+
+    @shop.consumer.on("placed")
+    async def placed(event: Envelope, session: Any) -> None:
+        await session.execute(text("INSERT INTO sales VALUES (:id)"), {"id": event.id})
+        shop.entered.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(600)
+        await left.wait()
+
+    async def main() -> None:
+        async with shop.services(drain_seconds=0.05):
+            shop.order()
+            await asyncio.to_thread(shop.entered.wait, 60)
+        left.set()
+        await asyncio.to_thread(eventually, lambda: not service_threads())
+        await engine.dispose()
+        returned.set()
+
+    threading.Thread(target=asyncio.run, args=(main(),), daemon=True).start()  # a blocked loop must not hang the run
+    assert returned.wait(60)
+    assert shop.query("SELECT FROM sales UNION ALL SELECT FROM processed_messages") == 0
