@@ -58,7 +58,7 @@ class System:
         self.server, self.url, self._stack = server, server.url, stack
         self._redis_url, self._prefix, self._stream = redis_url, prefix, f"{prefix}{{payments}}"
         self._redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
-        self._ids = [str(uuid7()) for _ in range(10)]
+        self._ids = [str(uuid7()) for _ in range(11)]
         self.calls: list[int] = []
         self.lost: list[int] = []
         self.consumer = Consumer("ledger", topics=["payments"])

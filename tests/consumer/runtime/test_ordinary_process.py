@@ -382,8 +382,9 @@ def test_a_stuck_worker_loop_is_not_live(app, port):
 
 @modes(lambda kind, runner: not kind.endswith("without"))
 def test_a_time_out_fails_only_its_job_if_a_proxy_drops_cancel_requests(app):
+    """A retry begins its transaction differently from a first attempt, so the job runs twice."""
     source = """
-        @wallet.job("slow", timeout_seconds=0.5)
+        @wallet.job("slow", timeout_seconds=0.5, retry=Retry(attempts=2, first_seconds=0.05))
         JOB slow(ARGUMENTS):
             AWAIT session.execute(sqlalchemy.text("SELECT pg_sleep(60)"))
 

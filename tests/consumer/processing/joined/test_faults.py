@@ -132,6 +132,22 @@ def test_a_lost_commit_message_repeats_no_effect(
     system.assert_settled(1, 2)
 
 
+@setups("psycopg2", "asyncpg", pooled=False)
+@pytest.mark.parametrize("fault", ["before", "after", "crash"])
+def test_a_fault_among_prepared_ledger_inserts_repeats_no_effect(system: JoinedSystem, before: Before, fault) -> None:
+    """Only a long group after the first prepares its insert. The message that is lost contains the PREPARE."""
+    worker = system.worker()
+    system.publish(1)
+    process_group(worker)
+    system.publish(*range(2, 11))
+    if fault == "crash":
+        before("barrier", system.crash)
+    system.proxy.cut_at(b"EXECUTE consumer_", lambda n: fault if n == 1 and fault != "crash" else None)
+    assert process_group(worker) == {APPLIED: 9}
+    assert (system.proxy.cuts, system.lost) == ((0, [9]) if fault == "crash" else (1, []))
+    system.assert_settled(*range(1, 11))
+
+
 @setups(*DRIVERS, pooled=False)
 @pytest.mark.parametrize(("when", "hooks"), [("after", [2]), ("before", [1, 2])])
 def test_a_lost_commit_message_repeats_no_hook(system: JoinedSystem, when: When, hooks: list[int]) -> None:
