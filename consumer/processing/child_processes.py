@@ -43,7 +43,7 @@ class ChildProcesses:
         """Kill the call's processes and their descendants. Thread-safe."""
         _kill(self._processes.copy())
 
-    def _add(self, pid: int) -> None:
+    def add(self, pid: int) -> None:
         self._processes -= {process for process in self._processes.copy() if not process.is_running()}
         with suppress(psutil.Error):
             self._processes.add(psutil.Process(pid))
@@ -86,7 +86,7 @@ def _reporting(start: Callable[..., None]) -> Any:
         start(process, *arguments, **options)
         # An executor starts its shared workers during some call, and cannot replace one that was killed.
         if (call := _current.get()) and sys._getframe(1).f_globals.get("__name__") != "concurrent.futures.process":
-            call._add(process.pid)
+            call.add(process.pid)
 
     return start_and_report
 

@@ -250,7 +250,7 @@ class Supervisor:
 
     def _handle_exit(self, slot: _Slot, pid: int, code: int) -> None:
         failed = any(state.has_failed for state in slot.states)
-        if self._stop_requests and code == -signal.SIGTERM:  # before it had installed a handler, or after its clean-up
+        if self._stop_requests and code == -signal.SIGTERM:  # it had not yet installed its signal handler
             return
         if self._stop_requests or failed:
             self._exit_code = max(self._exit_code, _exit_code(code))

@@ -31,7 +31,7 @@ def in_greenlet(work: Callable[..., _T], *arguments: Any) -> _T:
 
 
 def outside_loop(work: Callable[..., _T], *arguments: Any) -> _T:
-    """Call a blocking function. In `repeat_on_loop`, the waiting thread does: an executor could be exhausted."""
+    """Call a blocking function. On the loop, hand it to the thread that waits in `repeat_on_loop`."""
     if not is_on_loop():
         return work(*arguments)
     future: Future[_T] = Future()
@@ -43,7 +43,7 @@ def outside_loop(work: Callable[..., _T], *arguments: Any) -> _T:
             future.set_exception(error)
 
     future.set_running_or_notify_cancel()
-    _requests.get().put(request)
+    _requests.get().put(request)  # not an executor, which the application may have exhausted
     return sqlalchemy.util.await_only(asyncio.wrap_future(future))
 
 

@@ -55,7 +55,8 @@ class HandlerPool:
         self._processors: list[Processor] = []  # one per connection
         self._idle_processors: list[Processor] = []
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
-        self._context = contextvars.Context()  # the worker's; whoever starts a call may be in an earlier call's
+        # Calls start from the worker's context, because the task that starts one has often just run another.
+        self._context = contextvars.Context()
         self._started: dict[int, Entry] = {}
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
