@@ -20,7 +20,8 @@ from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row
 from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
-from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest, backfill_channel
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
 
 _log = logging.getLogger("outbox.relay")
 
@@ -41,7 +42,7 @@ class BackfillServer:
 
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
         self._context, self._streams, self._epochs, self._delayed = context, streams, epochs, delayed
-        self._channel = backfill_channel(context.transport)
+        self._channel = capabilities_of(context.transport).backfills
         self._full_poll, self._active_poll, self._warning = Timer(), Timer(), Timer()
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
 

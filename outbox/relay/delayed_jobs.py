@@ -32,6 +32,7 @@ from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.text.formatting import one_line
 from outbox.transport import is_queue
+from outbox.transport.capabilities import capabilities_of
 from outbox.transport.queue.delays import DelayScan, QueueDelays
 
 _log = logging.getLogger("outbox.relay")
@@ -56,8 +57,7 @@ class DelayedJobs:
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, sealer: Sealer) -> None:
         self._context, self._streams, self._epochs, self._sealer = context, streams, epochs, sealer
         self._table = context.store.delayed
-        queues = getattr(getattr(context.transport, "lists", context.transport), "delays", None)
-        self._queues = queues if isinstance(queues, QueueDelays) else None
+        self._queues = capabilities_of(context.transport).delays
         self._topics: set[str] = set()  # queues that have copies
         self._cursors: dict[str, tuple[str, uuid.UUID]] = {}  # unfinished comparisons: `stored` field and next ID
         self._denied: list[str] = []  # missing privileges

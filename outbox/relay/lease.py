@@ -29,7 +29,8 @@ from outbox.store import Connection, Store, is_readable, moves
 from outbox.store.leases import Database, LeaseRecord
 from outbox.text.formatting import one_line
 from outbox.transport import Marker, Transport
-from outbox.transport.redis.lease import Lease, Leases, leases_of
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.redis.lease import Lease, Leases
 
 _log = logging.getLogger("outbox.relay")
 
@@ -47,7 +48,7 @@ class PublisherLease:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._leases = leases_of(context.transport)
+        self._leases = capabilities_of(context.transport).leases
         self._target = _target(context.settings)
         self._timer = Timer()
         self._watch: tuple[bool, int] | None = None  # while refused: whether Redis has a lease, and since when
@@ -191,7 +192,7 @@ class Candidate:
 
     def refusal(self, transport: Transport) -> str | None:
         """Return why a relay on this database is or would be refused. None also if Redis cannot be queried."""
-        if (leases := leases_of(transport)) is None:
+        if (leases := capabilities_of(transport).leases) is None:
             return None
         try:
             now, lease = leases.read(self.outbox)
@@ -213,7 +214,7 @@ def force_acquire(store: Store, connection: Connection, transport: Transport) ->
     Raises:
         TransportError: Redis failed.
     """
-    if (leases := leases_of(transport)) is None:
+    if (leases := capabilities_of(transport).leases) is None:
         return
     here, outbox = store.leases.database(connection), store.epochs.identity(connection)
     try:

@@ -38,6 +38,7 @@ from outbox.store import moves
 from outbox.telemetry import Observer, RoundFailed, StandBy, WaitedInVain
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
+from outbox.transport.capabilities import warn_if_undeclared
 
 _log = logging.getLogger("outbox.relay")
 
@@ -67,6 +68,7 @@ class Relay:
         self, settings: RelaySettings, *, transport: Transport | None = None, observer: Observer | None = None
     ) -> None:
         self._context = context = RelayContext(settings, transport, observer)
+        warn_if_undeclared(context.transport, _log)
         self.pulses = {"relay": context.heartbeat}
         self._lease = PublisherLease(context)
         self._streams = streams = Streams(context)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from outbox.envelope import Run
 from outbox.errors import GroupLost, TransportError
+from outbox.transport.capabilities import Capabilities
 from outbox.transport.protocol import PendingEntry
 from outbox.transport.types import (
     Claim,
@@ -305,6 +306,10 @@ class MemoryTransport:
     ) -> Claim:
         with self._changed:
             return self._group(group, stream).claim(consumer, idle_seconds, count, cursor)
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return Capabilities(pending_entries=self.pending_entries)
 
     def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
         found: dict[str, list[PendingEntry]] = {}

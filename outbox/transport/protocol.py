@@ -8,7 +8,8 @@ A transport is a fast copy of the outbox that may lose data at any time. It guar
 * An entry that a group has read is pending until acknowledged, and other workers can claim it meanwhile.
 * A new group starts at the beginning of the stream.
 
-Every method reports server failures as `outbox.errors.TransportError`.
+Every method reports server failures as `outbox.errors.TransportError`. Optional features are declared as in
+`outbox.transport.capabilities`.
 """
 
 from __future__ import annotations

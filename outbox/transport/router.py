@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Literal
 
 from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
+from outbox.transport.capabilities import Capabilities, capabilities_of
 from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
@@ -29,7 +31,6 @@ class Router:
 
     def __init__(self, streams: StreamTransport, lists: ListTransport, reports: ConsumerReports | None = None) -> None:
         self.streams, self.lists, self.reports = streams, lists, reports
-        self.leases = streams.leases
 
     @classmethod
     def from_url(
@@ -53,6 +54,10 @@ class Router:
             ListTransport(servers, prefix, wait, claim_seconds=claim_seconds),
             ConsumerReports(servers, prefix),
         )
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return replace(capabilities_of(self.streams), reports=self.reports, delays=capabilities_of(self.lists).delays)
 
     def of(self, stream: str) -> Transport:
         """Return the transport for a stream or queue."""

@@ -19,6 +19,7 @@ import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import groupby
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ import redis
 
 from outbox.envelope import Event, wire
 from outbox.errors import StreamUnusable, TransportError
+from outbox.transport.capabilities import Capabilities
 from outbox.transport.queue.admin import JobAdministration
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
@@ -85,6 +87,10 @@ class ListTransport(RelayedTransport):
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
         self._admin = JobAdministration(self._scripts, self._registry, kept)
         self.delays = QueueDelays(self._scripts)
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities, delays=self.delays)
 
     def close(self) -> None:
         self._reader.close()

@@ -58,8 +58,3 @@ class Leases:
             return now, None
         instance, origin, name = (text.decode(errors="replace") for text in fields[:3])
         return now, Lease(instance, origin, name, *map(int, fields[3:]))
-
-
-def leases_of(transport: object) -> Leases | None:
-    """Return a transport's leases. They are not part of `Transport`, so other implementations have none."""
-    return getattr(transport, "leases", None)

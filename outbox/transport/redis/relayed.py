@@ -26,6 +26,7 @@ from outbox.errors import (
     TransportError,
     TransportUnavailable,
 )
+from outbox.transport.capabilities import Capabilities
 from outbox.transport.redis.backfill import BackfillChannel
 from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
@@ -82,6 +83,10 @@ class RelayedTransport:
         """
         servers = connect(url, timeout_seconds=timeout_seconds, block_seconds=block_seconds + max_wait_seconds(wait))
         return cls(servers, prefix, wait)
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return Capabilities(checkpoints=self.checkpoints, backfills=self.backfills, leases=self.leases)
 
     def close(self) -> None:
         self._servers.close()

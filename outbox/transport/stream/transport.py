@@ -20,6 +20,7 @@ from operator import attrgetter
 from typing import Any
 
 from outbox.errors import GroupLost, TransportError
+from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import topic_of
 from outbox.transport.protocol import PendingEntry
 from outbox.transport.redis.relayed import RelayedTransport
@@ -52,6 +53,10 @@ class StreamTransport(RelayedTransport):
     """
 
     _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities, pending_entries=self.pending_entries)
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():

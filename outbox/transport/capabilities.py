@@ -1,0 +1,69 @@
+"""The optional features of a transport, which the `Transport` protocol does not require.
+
+A transport declares them in its `capabilities` attribute. A wrapper forwards that attribute to keep them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:  # the transports' packages import this module
+    from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
+    from outbox.transport.queue.delays import QueueDelays
+    from outbox.transport.redis.backfill import BackfillChannel
+    from outbox.transport.redis.checkpoints import CheckpointStore
+    from outbox.transport.redis.lease import Leases
+    from outbox.transport.reports import ConsumerReports
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """What a transport offers beyond `Transport`. An absent feature is None.
+
+    Attributes:
+        checkpoints: Lets workers detect that their database was restored or copied.
+        backfills: Carries consumers' requests for old events to the relay.
+        reports: Stores the consumers' status reports.
+        leases: Keeps relays on a copy of the database from publishing.
+        delays: Lets the relay keep long-delayed jobs in PostgreSQL.
+        pending_entries: `OrderedTransport.pending_entries`, which `Order.KEY` requires.
+    """
+
+    checkpoints: CheckpointStore | None = None
+    backfills: BackfillChannel | None = None
+    reports: ConsumerReports | None = None
+    leases: Leases | None = None
+    delays: QueueDelays | None = None
+    pending_entries: Callable[[str, Mapping[str, int]], dict[str, list[PendingEntry]]] | None = None
+
+
+def capabilities_of(transport: Transport) -> Capabilities:
+    """Return a transport's capabilities. One that declares none has at most `pending_entries`."""
+    capabilities = _declared(transport) or Capabilities()
+    if not hasattr(transport, "pending_entries"):
+        return capabilities
+
+    # Looked up at each call, like every other method, so that a wrapper or a later replacement takes effect.
+    def pending_entries(group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
+        return cast("OrderedTransport", transport).pending_entries(group, counts)
+
+    return replace(capabilities, pending_entries=pending_entries)
+
+
+def warn_if_undeclared(transport: Transport, log: logging.Logger) -> None:
+    """Log a warning if the transport declares no capabilities. Call once, when a relay or worker starts."""
+    if _declared(transport) is None:
+        log.warning(
+            "transport %s declares no capabilities, so a restored or copied database is not detected, and gaps are "
+            "not backfilled. If it wraps another transport, forward that transport's `capabilities` attribute",
+            type(transport).__name__,
+            extra={"action": "capabilities_undeclared"},
+        )
+
+
+def _declared(transport: Transport) -> Capabilities | None:
+    declared = getattr(transport, "capabilities", None)
+    return declared if isinstance(declared, Capabilities) else None  # an older transport may use the name otherwise
