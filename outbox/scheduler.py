@@ -44,6 +44,16 @@ class Scheduler:
         self._tasks.append((timer, seconds, task))
         return timer
 
+    @property
+    def due_at(self) -> float:
+        """The time at which the next task is due."""
+        return min(timer.due_at for timer, _, _ in self._tasks)
+
+    def postpone(self) -> None:
+        """Make each task wait for its full interval."""
+        for timer, seconds, _ in self._tasks:
+            timer.reset(seconds)
+
     def run_due(self) -> None:
         """Run each due task once. If a task raises, it and the remaining tasks stay due."""
         for timer, seconds, task in self._tasks:

@@ -56,17 +56,19 @@ class KeyBacklog(ConsumerQueries):
         )
         return bool(is_first)
 
-    def append(self, connection: Connection, key: OrderingKey, event_id: uuid.UUID, *, is_retry: bool) -> None:
-        """Add an event that this transaction has claimed. A retry keeps its position.
+    def append(self, connection: Connection, key: OrderingKey, ids: Sequence[uuid.UUID], *, is_retry: bool) -> None:
+        """Add, in order, events whose ledger rows this transaction has written. A retry keeps its position.
 
         Any other event that has a row was discarded and delivered again. Updating the row hides it from a concurrent
         `sweep`.
         """
         statement = """
-            INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id) VALUES (%s, %s, %s, %s)
+            INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id)
+            SELECT %s, %s, %s, event_id FROM unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n) ORDER BY n
             ON CONFLICT (event_id, consumer) DO UPDATE SET position = DEFAULT WHERE NOT %s
         """
-        self._run(connection, statement, (self.consumer, *key, event_id, is_retry))
+        array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
+        self._run(connection, statement, (self.consumer, *key, array, is_retry))
 
     def finish(self, connection: Connection, key: OrderingKey, event_id: uuid.UUID, leased: LeasedRetry | None) -> None:
         """Remove an event and make the key's next one due. Skips a locked row, which `sweep` then finds.

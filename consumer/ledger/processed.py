@@ -48,7 +48,11 @@ class ProcessedMessages(ConsumerQueries):
         self._tag = f"* consumer {consumer}"  # the marker comes first because PostgreSQL truncates long names
 
     def claim(
-        self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
+        self,
+        connection: Connection,
+        ids: Iterable[uuid.UUID],
+        lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS,
+        outcome: str = "applied",
     ) -> set[uuid.UUID]:
         """Insert ledger rows and return the IDs that were not processed before.
 
@@ -56,37 +60,37 @@ class ProcessedMessages(ConsumerQueries):
         Uses the primary key. Sets application_name for the transaction (see `session.transaction_tag`).
         """
         statement = """
-            INSERT INTO {processed_messages} (consumer, event_id)
-            SELECT %s, event_id
+            INSERT INTO {processed_messages} (consumer, outcome, event_id)
+            SELECT %s, %s, event_id
             FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
                 unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
             ORDER BY n
             ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
         """
-        return self._insert(connection, statement, ids, lock_timeout_seconds)
+        return self._insert(connection, statement, ids, lock_timeout_seconds, outcome)
 
     def claim_waiting(
         self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
     ) -> set[uuid.UUID]:
         """Like `claim`, for events locked by `Retries.lock`. Return the IDs whose ledger row was waiting or missing."""
         statement = """
-            INSERT INTO {processed_messages} AS p (consumer, event_id)
-            SELECT %s, event_id
+            INSERT INTO {processed_messages} AS p (consumer, outcome, event_id)
+            SELECT %s, %s, event_id
             FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
                 unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
             ORDER BY n
             ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
             WHERE p.outcome = 'waiting' RETURNING event_id
         """
-        return self._insert(connection, statement, ids, lock_timeout_seconds)
+        return self._insert(connection, statement, ids, lock_timeout_seconds, "applied")
 
     def _insert(
-        self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_timeout_seconds: float
+        self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_seconds: float, outcome: str
     ) -> set[uuid.UUID]:
         # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
         columns = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
         wanted = set(ids)
-        parameters = milliseconds(lock_timeout_seconds), self.consumer, self._tag, uuid_array(wanted), len(wanted)
+        parameters = milliseconds(lock_seconds), self.consumer, outcome, self._tag, uuid_array(wanted), len(wanted)
         [(count, claimed)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
         return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, claimed)))
 

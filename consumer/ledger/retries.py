@@ -17,6 +17,8 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any
 
+import msgspec
+
 from consumer.ledger.entries import entry_id, flatten_fields
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
@@ -233,6 +235,25 @@ class Retries(ConsumerQueries):
                 self._run(connection, update, values | {"id": delivery.id})
             else:
                 self._run(connection, insert, values | {"fields": flatten_fields(delivery)})
+
+    def park(self, connection: Connection, deliveries: Sequence[Delivery]) -> None:
+        """Like `schedule`, in one statement, for new events of one key that join its backlog."""
+        statement = """
+            INSERT INTO {message_failures} (
+                consumer, topic, key, reason, next_attempt_at, stream, stream_id, event_id, type, version, fields)
+            SELECT %s, %s, %s, 'key_blocked', NULL, stream, receipt, id, type, version, fields
+            FROM json_to_recordset(%s::json)
+                AS parked (stream text, receipt text, id uuid, type text, version bigint, fields bytea[])
+            ON CONFLICT (consumer, event_id) DO NOTHING
+        """
+        rows = []
+        for delivery in deliveries:
+            event, fields = delivery.event(), [rf"\x{part.hex()}" for part in flatten_fields(delivery)]
+            rows.append({
+                "stream": delivery.stream, "receipt": entry_id(delivery),
+                "id": event.id, "type": event.type, "version": event.version, "fields": fields,
+            })  # fmt: skip
+        self._run(connection, statement, (self.consumer, event.topic, event.key, msgspec.json.encode(rows).decode()))
 
     def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
         """Delete the locked message_failures rows of finished or dead-lettered events."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
@@ -14,7 +13,8 @@ from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.settings import ConsumerSettings
-from consumer.worker import MARGIN_SECONDS  # the worker validates retention with the same margin
+from consumer.worker.maintenance import MARGIN_SECONDS
+from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.doctor import (
     Examination,
     Finding,
@@ -275,12 +275,7 @@ def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> It
     """Check the lane count and retention that the relay stored in the stream metadata."""
     for topic in consumer.topics:
         lanes = settings.lanes.get(topic, 1)
-        others = [] if consumer.has_queues else [topic, f"{topic}:0"]  # every lane count uses one of these
-        candidates = dict.fromkeys([*streams_of(topic, lanes), *others])
-        found = [(stream, router.info(stream)) for stream in candidates]
-        published = next(
-            (i for stream, i in found if i.lanes is not None and stream in streams_of(topic, i.lanes)), None
-        )
+        published = next(published_lanes(router, topic), None)
         if published is None:
             yield _unpublished(router, consumer, topic)
             continue
@@ -311,7 +306,6 @@ def _unpublished(router: Router, consumer: Consumer, topic: str) -> Finding:
 
 def _retention(topic: str, published: StreamInfo, days: int) -> Finding:
     """Check that ledger retention covers the period in which an event can be redelivered."""
-    needed = published.remember_seconds or 0
     stream_retention = (
         "an unknown time" if published.stays_seconds is None else format_duration(published.stays_seconds)
     )
@@ -320,10 +314,10 @@ def _retention(topic: str, published: StreamInfo, days: int) -> Finding:
         f"(OUTBOX_RETENTION_SECONDS), the stream for {stream_retention} (OUTBOX_STREAM_KEEP_SECONDS), "
         f"and the ledger for {days} days (CONSUMER_LEDGER_RETENTION_DAYS)"
     )
-    if days * 86_400 < needed:
+    if days < (needed := retention_days_needed(published)):
         return error(
             "retention",
             f"{what}: a redelivered event could be applied twice, so the consumer will not start",
-            f"Raise ledger retention to at least {math.ceil(needed / 86_400)} days, or lower the other two settings.",
+            f"Raise ledger retention to at least {needed} days, or lower the other two settings.",
         )
     return ok("retention", what)

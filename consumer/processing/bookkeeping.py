@@ -17,8 +17,10 @@ from consumer.processing.outcomes import (
     DEAD,
     DUPLICATE,
     IGNORED,
+    INVALID,
     PARKED,
     RETRY,
+    SET_ASIDE,
     STALE,
     Item,
     Outcome,
@@ -63,6 +65,8 @@ class Bookkeeper:
         Args:
             claim: The result of `Ledger.processed.claim_one`, if it was sent with BEGIN.
         """
+        if unit[0].stage is SET_ASIDE:
+            return self._park(raw, unit)
         if claim is ClaimResult.DUPLICATE:
             return {unit[0]: DUPLICATE}
         if claim is ClaimResult.READY:
@@ -85,6 +89,19 @@ class Bookkeeper:
             self._update_key_backlog(raw, claimed[0], outcomes[claimed[0]])
         return dict.fromkeys(unit, DUPLICATE) | outcomes
 
+    def _park(self, raw: Connection, unit: Unit) -> dict[Item, Outcome]:
+        """Append new events of one key to its backlog, in three statements."""
+        items: dict[uuid.UUID, Item] = {}
+        for item in unit:
+            assert item.event is not None
+            items.setdefault(item.event.id, item)
+        inserted = self._ledger.processed.claim(raw, items, self.lock_wait.seconds, "waiting")
+        new = {event_id: item for event_id, item in items.items() if event_id in inserted}
+        if new and (key := unit[0].ordering_key):
+            self._ledger.retries.park(raw, [item.delivery for item in new.values()])
+            self._ledger.key_backlog.append(raw, key, list(new), is_retry=False)
+        return dict.fromkeys(unit, DUPLICATE) | dict.fromkeys(new.values(), PARKED)
+
     def _is_blocked(self, raw: Connection, item: Item) -> bool:
         """Whether an earlier event of its key is unfinished. An item with an ordering key is alone in its unit."""
         if item.event is None or (key := item.ordering_key) is None:
@@ -95,7 +112,7 @@ class Bookkeeper:
         if item.event is None or (key := item.ordering_key) is None:
             return
         if outcome in (RETRY, PARKED, DEAD):
-            self._ledger.key_backlog.append(raw, key, item.event.id, is_retry=item.leased_retry is not None)
+            self._ledger.key_backlog.append(raw, key, [item.event.id], is_retry=item.leased_retry is not None)
         else:
             self._ledger.key_backlog.finish(raw, key, item.event.id, item.leased_retry)
 
@@ -124,7 +141,7 @@ class Bookkeeper:
         return claimed
 
     def _decide(self, item: Item) -> Outcome:
-        if item.invalid or item.event is None:
+        if item.stage is INVALID or item.event is None:
             return DEAD
         if item.failure:
             return retry_or_dead_letter(item, item.failure, (item.handler or self._consumer).retry, self._limits)

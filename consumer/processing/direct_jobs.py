@@ -16,7 +16,7 @@ from consumer.handlers import Consumer
 from consumer.processing import errors
 from consumer.processing.event_loop import handler_loop
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.outcomes import DUPLICATE, Cause, Failure, Item
+from consumer.processing.outcomes import CALLED, DUPLICATE, Item, cause_of
 from consumer.processing.transactions import Transactions
 from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
 from outbox.telemetry.tracing import HandlerSpan, is_traced
@@ -46,7 +46,7 @@ def skip_duplicates(items: Sequence[Item], transactions: Transactions | JoinedTr
 
 
 class DirectCaller:
-    """Calls such handlers, and sets `Item.was_called` with the result or the failure. Thread-safe.
+    """Calls such handlers, and leaves each item CALLED or FAILED. Thread-safe.
 
     Args:
         overdue: Called from another thread with the item of a handler that cannot be interrupted.
@@ -73,10 +73,11 @@ class DirectCaller:
             with self._span(item), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
         except Exception as error:
-            item.failure = _failure(item, error)
+            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+        else:
+            item.advance(CALLED)
         finally:
             listener(())
-        item.was_called = True
 
     async def call_async(self, item: Item, listener: CallListener) -> None:
         """Call an async handler. Runs on the handlers' event loop."""
@@ -88,18 +89,13 @@ class DirectCaller:
                 overdue = partial(self._overdue, [item])
                 item.result = await call_without_transaction_async(item.handler, item.event, overdue)
         except Exception as error:
-            item.failure = _failure(item, error)
+            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+        else:
+            item.advance(CALLED)
         finally:
             listener(())
-        item.was_called = True
 
     def _span(self, item: Item) -> AbstractContextManager[None]:
         if item.event and is_traced():
             return HandlerSpan(self._consumer.name, [item.event], errors.for_span)
         return nullcontext()
-
-
-def _failure(item: Item, error: Exception) -> Failure:
-    assert item.handler is not None
-    transient = isinstance(error, item.handler.retry.retry_on) or errors.is_transient(error)
-    return Failure(error, Cause.TRANSIENT if transient else Cause.EVENT)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from consumer.ledger import OrderingKey
-from consumer.processing.outcomes import DEAD, HELD, PARKED, RETRY, Item, Outcome
+from consumer.processing.outcomes import HELD, PARKED, READY, SET_ASIDE, Item, Outcome
 
 
 class StoppedKeys:
@@ -24,7 +24,7 @@ class StoppedKeys:
 
     def record(self, item: Item) -> None:
         """Stop the item's key if the item is held, or if it was leased and remains in the key's backlog."""
-        if item.outcome not in (HELD, RETRY, PARKED, DEAD) or (key := item.ordering_key) is None:
+        if (key := item.ordering_key) is None or not (item.blocks_key or item.outcome is HELD):
             return
         if item.leased_retry:
             self._blocked.add(key)
@@ -36,3 +36,13 @@ class StoppedKeys:
         if item.leased_retry is None:
             return HELD if self._held and item.ordering_key in self._held else None
         return PARKED if item.leased_retry.read_ahead_of in self._blocked else None
+
+
+def set_aside(items: Iterable[Item]) -> bool:
+    """Mark new events of one key, none of which has started, to be parked together. Return whether there were any."""
+    marked = [
+        item for item in items if item.stage is READY and item.handler and not (item.outcome or item.leased_retry)
+    ]
+    for item in marked:
+        item.advance(SET_ASIDE)
+    return bool(marked)

@@ -22,7 +22,7 @@ from consumer.ledger import (
 )
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.retries import POSTPONED
-from consumer.processing.errors import class_name, location
+from consumer.processing.errors import class_name, is_transient, location
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
 from outbox.text.exceptions import SafeError, storable
@@ -90,6 +90,11 @@ class Cause(enum.Enum):
 CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
 
 
+def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> Cause:
+    """Classify a handler's error."""
+    return Cause.TRANSIENT if isinstance(error, retry_on) or is_transient(error) else Cause.EVENT
+
+
 @dataclass(frozen=True, slots=True)
 class Failure:
     """The error that kept an event from being applied."""
@@ -114,32 +119,44 @@ class JobResult:
 NO_RESULT: Final = JobResult()
 
 
+class Stage(enum.Enum):
+    """What an item's next transaction does. An item leaves READY at most once, and can then only fail."""
+
+    READY = enum.auto()  # calls the handler, if it has one
+    CALLED = enum.auto()  # records the `result` of a job that ran without a transaction
+    SET_ASIDE = enum.auto()  # parks it in its key's backlog, together with the items that follow it
+    INVALID = enum.auto()  # stores `dead_letter`, without calling the handler
+    FAILED = enum.auto()  # records `failure`
+
+
+READY, CALLED, SET_ASIDE, INVALID, FAILED = Stage
+
+
 @dataclass(slots=True, eq=False)
 class Item:
     """A delivery and its processing state.
 
     Attributes:
         event: None if the delivery cannot be decoded.
+        ordering_key: Its topic and key, if it is subject to `Order.KEY`. Items that share them run in order.
         outcome: None until it is decided and, if it needs a transaction, committed.
-        invalid: Set if the event is dead-lettered without calling its handler.
+        failure: The error of the handler or, for an INVALID item, of `on_dead`.
         on_dead: The callback to run with the dead letter; see `consumer.processing.on_dead`.
-        failure: Set once the handler or callback has failed. The item's next transaction records the failure.
         next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
         reverted: The barrier once found its ledger row missing.
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
-        was_called: Its handler has run without a transaction, and `result` or `failure` is yet to be recorded.
         reconnected: It has had its one immediate retry on a new connection.
-        keeps_key_order: It holds its place in its key's order, even without an `Order.KEY` handler.
         leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
     """
 
     delivery: Delivery
     event: Envelope | None = None
     handler: Registered | None = None
+    ordering_key: OrderingKey | None = None
+    stage: Stage = READY
     outcome: Outcome | None = None
-    invalid: DeadLetter | None = None
     failure: Failure | None = None
     next_retry: ScheduledRetry | None = None
     dead_letter: DeadLetter | None = None
@@ -148,14 +165,27 @@ class Item:
     reverted: bool = False
     in_doubt: Outcome | None = None
     reruns: int = 0
-    was_called: bool = False
     reconnected: bool = False
     on_dead: DeadCallback | None = None
-    keeps_key_order: bool = False
     leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
         self.leased_retry = self.delivery if isinstance(self.delivery, LeasedRetry) else None
+
+    def advance(self, stage: Stage) -> None:
+        if self.stage is not READY:
+            raise RuntimeError(f"an item cannot go from {self.stage.name} to {stage.name}")
+        self.stage = stage
+
+    def fail(self, error: BaseException, cause: Cause) -> None:
+        self.failure = Failure(error, cause)
+        if self.stage is not INVALID:
+            self.stage = FAILED
+
+    @property
+    def blocks_key(self) -> bool:
+        """Whether its outcome leaves it in its key's backlog."""
+        return self.ordering_key is not None and self.outcome in (RETRY, PARKED, DEAD)
 
     @property
     def settled(self) -> Settled:
@@ -182,13 +212,21 @@ class Item:
     @property
     def is_runnable(self) -> bool:
         """Whether its handler is to be called, provided that the ledger and the version allow it."""
-        return self.handler is not None and self.invalid is None and self.failure is None
+        return self.handler is not None and (self.stage is READY or self.stage is CALLED)
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether its handler takes no session, and so is called outside a transaction."""
+        return self.handler is not None and not self.handler.transactional
 
     @property
     def needs_direct_call(self) -> bool:
-        """Whether its handler takes no session and has yet to be called."""
-        is_direct = self.handler is not None and not self.handler.transactional
-        return is_direct and self.is_runnable and not self.was_called and self.outcome is None
+        return self.is_direct and self.stage is READY and self.outcome is None
+
+    @property
+    def was_called(self) -> bool:
+        """Whether its handler has run without a transaction."""
+        return self.stage in (CALLED, FAILED) and self.is_direct
 
     @property
     def entity(self) -> Entity | None:
@@ -197,13 +235,6 @@ class Item:
         if event is None or handler is None or handler.order not in _VERSIONED or event.key is None:
             return None
         return Entity(event.topic, "" if handler.order is Order.NEXT else event.type, event.key)
-
-    @property
-    def ordering_key(self) -> OrderingKey | None:
-        """Its topic and key, if it is subject to `Order.KEY`. Items that share them run one at a time, in order."""
-        event, handler = self.event, self.handler
-        is_ordered = self.keeps_key_order or (handler is not None and handler.order is Order.KEY)
-        return (event.topic, event.key) if is_ordered and event is not None and event.key is not None else None
 
     @property
     def version(self) -> int:
@@ -219,16 +250,14 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
     handler = item.handler = consumer.handler(event.type)
-    if item.leased_retry and item.leased_retry.reason == KEY_BLOCKED:  # the handler's order may have changed since
-        item.keeps_key_order = True
-    elif handler is None and not consumer.ignores(event.type):  # its future handler may have Order.KEY
-        item.keeps_key_order = consumer.has_key_order
+    if event.key is not None and _keeps_key_order(item, event, consumer):
+        item.ordering_key = event.topic, event.key
     crashes = (delivery.starts if isinstance(delivery, LeasedRetry) else delivery.count) - 1
     if letter := item.pending_dead_letter:
-        item.invalid = item.dead_letter = letter
-        item.on_dead = consumer.dead_callback
+        item.advance(INVALID)
+        item.dead_letter, item.on_dead = letter, consumer.dead_callback
         if crashes >= MAX_CALLBACK_STARTS:
-            item.failure = Failure(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
+            item.fail(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
         return item
     if crashes >= limits.max_deliveries:
         text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
@@ -251,12 +280,21 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     return item
 
 
+def _keeps_key_order(item: Item, event: Envelope, consumer: Consumer) -> bool:
+    if item.leased_retry and item.leased_retry.reason == KEY_BLOCKED:  # the handler's order may have changed since
+        return True
+    if item.handler:
+        return item.handler.order is Order.KEY
+    return consumer.has_key_order and not consumer.ignores(event.type)  # its future handler may have Order.KEY
+
+
 def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -> Item:
     error = storable(redact(error)[:_MAX_ERROR_CHARACTERS])
     letter = DeadLetter(item.delivery, item.event, reason, error, item.delivery.count if attempts is None else attempts)
     if letter.cut:
         letter = replace(letter, error=f"{error}; only the beginning of its {size(item.delivery)} bytes is kept")
-    item.invalid = item.dead_letter = letter
+    item.advance(INVALID)
+    item.dead_letter = letter
     return item
 
 

@@ -3,31 +3,38 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-from consumer.ledger import Entity
-from consumer.processing.outcomes import Item
+from consumer.ledger import Entity, OrderingKey
+from consumer.processing.outcomes import CALLED, SET_ASIDE, Item
 
 Unit = list[Item]
 _BatchId = tuple[int, str]
 
 
-def plan(items: Sequence[Item]) -> Iterator[Unit]:
-    """Yield the units in execution order.
+def plan(items: Sequence[Item]) -> list[Unit]:
+    """Return the units in execution order.
 
     Each event is its own unit, in stream order, except that the events of an `on_batch` handler accumulate. A batch
     runs at the end, or just before another event that has one of its keys, so every key keeps its order.
-    Jobs that have succeeded without a transaction are recorded together, first.
+    Jobs that have succeeded without a transaction are recorded together, first. A key's consecutive events that are
+    set aside form one unit.
     """
     batches: dict[_BatchId, Unit] = {}
     batch_of_key: dict[str, _BatchId] = {}
-    if succeeded := [item for item in items if item.was_called and item.is_runnable]:
-        yield succeeded
-        items = [item for item in items if not (item.was_called and item.is_runnable)]
-    for item in _leased_in_version_order(items):
+    aside: dict[OrderingKey | None, Unit] = {}
+    succeeded = [item for item in items if item.stage is CALLED]
+    units = [succeeded] if succeeded else []
+    for item in _leased_in_version_order([item for item in items if item.stage is not CALLED]):
         event = item.event
+        if item.stage is SET_ASIDE:
+            if item.ordering_key not in aside:
+                units.append(aside.setdefault(item.ordering_key, []))
+            aside[item.ordering_key].append(item)
+            continue
+        aside.pop(item.ordering_key, None)
         if event is None or not item.is_runnable:
-            yield [item]
+            units.append([item])
             continue
         # Versions are compared per type, so an ordered catch-all handler gets one type at a time.
         batch_id = id(item.handler), event.type if item.entity else ""
@@ -35,15 +42,14 @@ def plan(items: Sequence[Item]) -> Iterator[Unit]:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:
                 batch_of_key.pop(_key(member), None)
-            yield _sorted_batch(batch)
+            units.append(_sorted_batch(batch))
         if item.is_single or item.ordering_key:
-            yield [item]
+            units.append([item])
         else:
             batches.setdefault(batch_id, []).append(item)
             if event.key is not None:
                 batch_of_key[event.key] = batch_id
-    for batch in batches.values():
-        yield _sorted_batch(batch)
+    return units + [_sorted_batch(batch) for batch in batches.values()]
 
 
 def _sorted_batch(batch: Unit) -> Unit:

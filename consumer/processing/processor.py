@@ -1,45 +1,35 @@
-"""The worker's interface to the consumer's database."""
+"""Run a consumer's handlers on deliveries."""
 
 from __future__ import annotations
 
 import copy
-import time
-import uuid
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
+from typing import Final
 
 import sqlalchemy
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection, LeasedRetry, Ledger
-from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger import Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.child_processes import exit_after, exit_now
 from consumer.processing.direct_jobs import DirectCaller, skip_duplicates
-from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.gateway import Gateway
 from consumer.processing.invocation import check_thread
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.outcomes import HELD, Cause, Failure, Item, Outcome, ProcessDied, ProcessingLimits, decode
+from consumer.processing.outcomes import HELD, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
-from consumer.processing.transactions import Transactions, connect, driver_connection
+from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
-from outbox.transport.reports import FailureSummary, GapSummary
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 #: Exit code when a handler cannot be interrupted (EX_SOFTWARE in sysexits.h).
 OVERDUE: Final = 70
 #: Time allowed for recording that failure before the process exits.
 _EXIT_SECONDS = 10.0
-#: Parked events made due at a time once their type has a handler.
-_WAKE_LIMIT = 1000
 
 
 class Processor:
@@ -48,7 +38,7 @@ class Processor:
     Args:
         engine: A SQLAlchemy engine for the consumer's database, using psycopg.
         schema: The ledger's schema.
-        patience_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
+        lock_wait_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
         starting: See `Callbacks`.
         durable_commits: Every commit waits for the disk. The default is True for jobs and False for events.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
@@ -63,7 +53,7 @@ class Processor:
         consumer: Consumer,
         engine: sqlalchemy.Engine,
         schema: str = "public",
-        patience_seconds: float = 2.0,
+        lock_wait_seconds: float = 2.0,
         limits: ProcessingLimits | None = None,
         starting: Callable[[Sequence[Item]], None] = lambda _: None,
         *,
@@ -73,8 +63,9 @@ class Processor:
         self._on_overdue = on_overdue
         self._consumer, self._engine, self._starting = consumer, engine, starting
         self._durable = consumer.has_queues if durable_commits is None else durable_commits
-        self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(patience_seconds)
+        self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(lock_wait_seconds)
         self._ledger = Ledger(consumer.name, schema)
+        self.gateway = Gateway(engine, self._ledger)
         self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
         self._database: Database | None = None
         self._is_checked = consumer.database is None
@@ -83,6 +74,7 @@ class Processor:
         self.reporter = Reporter(consumer, self._limits)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
+        self._running: Runner | None = None
         self.handler_seconds = 0.0
 
     def run(
@@ -91,7 +83,9 @@ class Processor:
         stopping: Callable[[], bool] = lambda: False,
         progress: Callable[[], None] = lambda: None,
     ) -> list[Item]:
-        """Process deliveries from Redis or from one `due` call. The outcomes are durable when this returns.
+        """Process deliveries from Redis or from one lease, and return their items, except any that were detached.
+
+        The outcomes are durable when this returns.
 
         Args:
             stopping, progress: See `Callbacks`.
@@ -104,10 +98,7 @@ class Processor:
         resumed, self._interrupted = self._interrupted, {}
         items = [resumed.get(id(each)) or self.decode(each) for each in deliveries]
         try:
-            if any(item.needs_direct_call for item in items):
-                self._run_one_by_one(items, stopping, progress)
-            else:
-                self.run_items(items, stopping, progress)
+            self.run_items(items, stopping, progress)
         except DatabaseUnavailable:
             self._interrupted = {id(item.delivery): item for item in items}
             raise
@@ -118,12 +109,13 @@ class Processor:
 
     def run_items(
         self,
-        items: Sequence[Item],
+        items: list[Item],
         stopping: Callable[[], bool] = lambda: False,
         progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Like `run`, for items that need no direct call. After DatabaseUnavailable, pass the same items again."""
-        runner = self._runner(self._transactions, Callbacks(stopping, progress, self._starting, self._exit_overdue))
+        """Like `run`. Detached items are removed from the list. After DatabaseUnavailable, pass the list again."""
+        callbacks = Callbacks(stopping, progress, self._starting, self._exit_overdue, self._call_directly)
+        runner = self._running = self._runner(self._transactions, callbacks)
         try:
             runner.run(items)
         except DatabaseUnavailable:
@@ -131,25 +123,27 @@ class Processor:
                 if item.event is None:  # it has no ledger row, so the barrier cannot check its outcome
                     item.outcome = None
             raise
+        finally:
+            self._running = None
         self.handler_seconds = runner.single_seconds
         if held := [item for item in items if item.outcome is HELD]:
             self.reporter.held(held)
         else:
             self._lock_wait.lengthen()
 
-    def _run_one_by_one(
-        self, items: Sequence[Item], stopping: Callable[[], bool], progress: Callable[[], None]
-    ) -> None:
-        """Record each job before the next starts, so that a crash repeats at most one call."""
-        started = time.monotonic()
-        for item in items:
-            if item.needs_direct_call and not stopping():
-                self.skip_duplicates([item])
-                if item.needs_direct_call:
-                    self.direct.call(item, self._starting)
-            if not item.needs_direct_call:
-                self.run_items([item], (lambda: False) if item.was_called else stopping, progress)
-        self.handler_seconds = time.monotonic() - started
+    def detach(self, seconds: float) -> list[Item] | None:
+        """From another thread: see `Runner.detach`."""
+        runner = self._running
+        return runner.detach(seconds) if runner else None
+
+    def confirm(self, items: list[Item]) -> None:
+        """Make the outcomes of detached items durable, or remove those that were lost. Calls no handler."""
+        self.run_items(items, stopping=lambda: True)
+
+    def _call_directly(self, item: Item) -> None:
+        self.skip_duplicates([item])
+        if item.needs_direct_call:
+            self.direct.call(item, self._starting)
 
     def skip_duplicates(self, items: Sequence[Item]) -> None:
         """See `consumer.processing.direct_jobs.skip_duplicates`."""
@@ -172,7 +166,7 @@ class Processor:
             return
         self._open_database()
         if isinstance(transactions := self._transactions, JoinedTransactions):
-            with closing(transactions), self.autocommit() as raw:
+            with closing(transactions), self.gateway.autocommit() as raw:
                 transactions.connect()
                 check_database(self._consumer.name, transactions.raw, raw, self._ledger.schema)
         self._is_checked = True
@@ -209,7 +203,7 @@ class Processor:
     def record_crash(self, delivery: Delivery) -> Item:
         """Record that a process died while handling this delivery."""
         item = self.decode(delivery)
-        item.failure = Failure(ProcessDied("process died while handling this event"), Cause.PROCESS)
+        item.fail(ProcessDied("process died while handling this event"), Cause.PROCESS)
         self._runner(self._transactions, Callbacks()).run([item])
         return item
 
@@ -217,81 +211,8 @@ class Processor:
         """From another thread, before the process exits: roll back the open transaction and begin no other."""
         self._transactions.abort()
 
-    def due(
-        self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
-    ) -> tuple[list[LeasedRetry], float | None]:
-        """Lease events that are due for a retry; see `Ledger.retries.lease`."""
-        with self.autocommit() as raw:
-            return self._ledger.retries.lease(raw, seconds, limit, suspects, token)
-
-    def leased(self, token: uuid.UUID) -> list[LeasedRetry]:
-        """Return the unfinished events of a lease."""
-        with self.autocommit() as raw:
-            return self._ledger.retries.leased_by(raw, token)
-
-    def release(self, waiting: Sequence[LeasedRetry]) -> None:
-        """Release leased events that were not started."""
-        with self.autocommit() as raw:
-            self._ledger.retries.release(raw, waiting)
-
-    def renew(self, leased: Sequence[LeasedRetry], seconds: float) -> None:
-        """Extend the leases of events that this worker still holds."""
-        with self.autocommit() as raw:
-            self._ledger.retries.renew(raw, leased, seconds)
-
-    def wake(self) -> None:
-        """Make parked events due if their type now has a handler."""
-        with self.autocommit() as raw:
-            types = None if self._consumer.has_catch_all else self._consumer.types
-            self._ledger.retries.wake_types(raw, types, _WAKE_LIMIT)
-
-    def count_failures(self, seconds: float, max_dead: int, max_retries: int) -> tuple[int, int]:
-        """Count the dead letters of the last `seconds` and the scheduled retries, each up to its limit."""
-        with self.autocommit() as raw:
-            return self._ledger.dead_letters.count_recent(raw, seconds, max_dead), self._ledger.retries.count(
-                raw, max_retries
-            )
-
-    def summarize_failures(self) -> list[FailureSummary]:
-        """Summarize the waiting events and dead letters."""
-        with self.autocommit() as raw:
-            return summarize_failures(raw, self._ledger.schema, self._ledger.consumer)
-
-    def summarize_gaps(self) -> list[GapSummary]:
-        """Summarize the gaps that an operator should know about."""
-        with self.autocommit() as raw:
-            return [summary for gap in self._ledger.gaps.all(raw) if (summary := summarize_gap(gap))]
-
-    def query(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Call an idempotent ledger function in autocommit mode.
-
-        It is repeated once on a new connection, because a handler's session settings may be why it failed.
-        """
-        connected = False
-        try:
-            with self.autocommit() as raw:
-                connected = True
-                return work(raw, *args, **kwargs)
-        except DatabaseUnavailable:
-            if not connected:
-                raise
-        with self.autocommit() as raw:
-            return work(raw, *args, **kwargs)
-
     def _runner(self, transactions: Transactions | JoinedTransactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
-
-    @contextmanager
-    def autocommit(self) -> Iterator[Connection]:
-        """Yield the worker's connection in autocommit mode. Database errors raise `DatabaseUnavailable`."""
-        with connect(self._engine) as connection:
-            try:
-                raw = driver_connection(connection)
-                connection.execution_options(isolation_level="AUTOCOMMIT")
-                yield raw
-            except DATABASE_ERRORS as error:
-                connection.invalidate()  # a handler's session settings may be the cause
-                raise unavailable(error) from error
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
         """Record the failure of a handler that cannot be interrupted, and exit. Runs in the time-out thread."""
@@ -302,7 +223,8 @@ class Processor:
             self.abort()  # releases the ledger row
             if len(items) == 1:  # in a batch the cause is unknown; delivery counts isolate it later
                 timeout = HandlerTimeout("the handler could not be interrupted, and its worker was stopped")
-                item = Item(items[0].delivery, items[0].event, items[0].handler, failure=Failure(timeout, Cause.EVENT))
+                item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
+                item.fail(timeout, Cause.EVENT)
                 self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
                 if item.outcome is HELD:
                     self.reporter.failure_not_written(item)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterable, Sequence
 
 from consumer.handlers import Consumer
@@ -21,7 +20,7 @@ from consumer.processing.outcomes import (
     Item,
     ProcessingLimits,
 )
-from outbox.telemetry.repeats import RepeatKey, RepeatLimiter
+from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
 from outbox.text.exceptions import SafeError
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
@@ -40,7 +39,7 @@ class Reporter:
         self._failures, self._dead_letters = RepeatLimiter(_INDIVIDUAL_FAILURES), RepeatLimiter(float("inf"))
         self._unknown_types: set[str] = set()
         self._advice_given: set[str] = set()
-        self._held_logged_at = float("-inf")
+        self._locked_log = Throttle(_REMINDER_SECONDS)
 
     def committed(self, items: Iterable[Item]) -> None:
         for item in items:
@@ -71,8 +70,7 @@ class Reporter:
         self._dead_letters.take_summaries()
 
     def held(self, items: Sequence[Item]) -> None:
-        if time.monotonic() >= self._held_logged_at + _REMINDER_SECONDS:
-            self._held_logged_at = time.monotonic()
+        if self._locked_log.allows():
             _log.warning(
                 "%d deliveries stay pending: another transaction holds their ledger rows or versions (check "
                 "pg_stat_activity for a frozen process); the first is %s %s",

@@ -10,12 +10,14 @@ Invariants:
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import psycopg
 
@@ -26,9 +28,21 @@ from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.invocation import Invocation
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.key_order import StoppedKeys
+from consumer.processing.key_order import StoppedKeys, set_aside
 from consumer.processing.on_dead import bound_callback
-from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, HELD, IGNORED, STALE, Cause, Failure, Item, Outcome
+from consumer.processing.outcomes import (
+    APPLIED,
+    CALLED,
+    DEAD,
+    DUPLICATE,
+    HELD,
+    IGNORED,
+    STALE,
+    Cause,
+    Item,
+    Outcome,
+    cause_of,
+)
 from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
@@ -53,12 +67,15 @@ class Callbacks:
         progress: Called after each unit.
         starting: Called with the items of each handler call, and with none once the call is over.
         overdue: Called from another thread with the items of a handler that cannot be interrupted.
+        call_directly: Calls a job's handler without a transaction. The job is recorded before the next one starts, so
+            that a crash repeats at most one call.
     """
 
     stopping: Callable[[], bool] = lambda: False
     progress: Callable[[], None] = lambda: None
     starting: Callable[[Sequence[Item]], None] = lambda _: None
     overdue: Callable[[Sequence[Item]], None] = lambda _: None
+    call_directly: Callable[[Item], None] | None = None
 
 
 class Runner:
@@ -82,7 +99,9 @@ class Runner:
         self._reporter, self._callbacks, self._durable = reporter, callbacks, durable
         self._is_traced = is_traced()
         self._queue: deque[Unit] = deque()
-        self._items: Sequence[Item] = ()
+        self._items: list[Item] = []
+        self._calling: tuple[Unit, float] | None = None  # the unit in the application's code, and since when
+        self._detaching = threading.Lock()
         self._stopped = StoppedKeys()
         self._latest: Outcome | None = None  # of the last unit that ran
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
@@ -90,7 +109,7 @@ class Runner:
         self._flushed_at = time.monotonic()
         self.single_seconds = 0.0
 
-    def run(self, items: Sequence[Item]) -> None:
+    def run(self, items: list[Item]) -> None:
         """Give each item an outcome, unless asked to stop.
 
         Raises:
@@ -102,6 +121,9 @@ class Runner:
             self._plan()
             searched_duplicates = False
             while self._has_work():
+                if self._callbacks.call_directly and self._queue[0][0].needs_direct_call:
+                    self._call_directly(self._callbacks.call_directly)
+                    continue
                 self._transactions.repeat(self._run_next, self._has_work)
                 if self._latest is DUPLICATE and not searched_duplicates:
                     # Duplicates come in runs, after a crash or a replay, so one lookup saves many transactions.
@@ -118,12 +140,49 @@ class Runner:
         finally:
             self._transactions.close()
 
+    def detach(self, seconds: float) -> list[Item] | None:
+        """From another thread: if a call has taken `seconds`, remove the other items from the run and return them.
+
+        Their outcomes may not be durable yet. Return None if there is no such call, or if it shares an ordering key.
+        """
+        with self._detaching:
+            if self._calling is None or time.monotonic() - self._calling[1] < seconds:
+                return None
+            unit = self._calling[0]
+            staying, key = set(unit), unit[0].ordering_key
+            others = [item for item in self._items if item not in staying]
+            if key and any(item.ordering_key == key for item in others):
+                return None
+            self._items[:], self._unflushed = unit, []
+            self._queue.clear()
+            return others
+
+    def _detachable(self, unit: Unit, call: Callable[..., None], *arguments: Any) -> None:
+        """Call the application's code. Meanwhile, this thread touches no item outside `unit`."""
+        self._calling = unit, time.monotonic()
+        try:
+            call(*arguments)
+        finally:
+            with self._detaching:
+                self._calling = None
+
     def _plan(self) -> None:
         self._stopped.reset(self._items)
         self._queue = deque(plan([item for item in self._items if item.outcome is None]))
 
     def _has_work(self) -> bool:
-        return bool(self._queue) and (self._queue[0][0].failure is not None or not self._callbacks.stopping())
+        """Whether to run the next unit. A stop request does not keep a handler's result from being recorded."""
+        if not self._queue:
+            return False
+        item = self._queue[0][0]
+        return item.failure is not None or item.stage is CALLED or not self._callbacks.stopping()
+
+    def _call_directly(self, call: Callable[[Item], None]) -> None:
+        unit, started = self._queue.popleft(), time.monotonic()
+        self._detachable(unit, call, unit[0])
+        self.single_seconds += time.monotonic() - started
+        if unit[0].outcome is None:
+            self._queue.appendleft(unit)
 
     def _run_next(self) -> bool:
         """Run the next unit. Return whether another can follow at once, with no need for the barrier."""
@@ -131,24 +190,34 @@ class Runner:
         self._queue.extendleft(reversed(self._attempt(unit)))
         self._latest = unit[0].outcome
         if self._latest is not APPLIED:
-            self._stopped.record(unit[0])
+            self._stop_key(unit)
         self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
         self._callbacks.progress()
         return self._latest is APPLIED and self._transactions.is_chained and bool(self._queue)
+
+    def _stop_key(self, unit: Unit) -> None:
+        """If the unit is unfinished, keep the later items of its key from running."""
+        last = unit[-1]
+        self._stopped.record(last)
+        if last.blocks_key and set_aside(item for item in self._items if item.ordering_key == last.ordering_key):
+            self._plan()
 
     def _attempt(self, unit: Unit) -> list[Unit]:
         """Run a unit's transaction. Return the units to run next in its place, if it failed."""
         transactions = self._transactions
         if outcome := self._stopped.outcome_of(unit[0]):
             transactions.rollback()  # the previous commit may have begun this unit's transaction
-            unit[0].outcome = outcome
+            for item in unit:
+                item.outcome = outcome
             return []
         try:
             claim = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, claim)
             callback = bound_callback(unit[0]) if outcomes[unit[0]] is DEAD else None
             running = [
-                item for item, outcome in outcomes.items() if callback or (outcome is APPLIED and not item.was_called)
+                item
+                for item, outcome in outcomes.items()
+                if callback or (outcome is APPLIED and item.stage is not CALLED)
             ]
             if not running:
                 self._commit(outcomes, None)
@@ -163,7 +232,7 @@ class Runner:
             return self._after_ledger_error(unit, error)
         self._callbacks.starting(running)
         try:
-            self._call(invocation, running)
+            self._detachable(unit, self._call, invocation, running)
             self._commit(outcomes, invocation)
         except Exception as error:
             transactions.rollback()
@@ -171,10 +240,10 @@ class Runner:
                 self._reporter.transaction_ended(running[0])
                 for item, outcome in outcomes.items():
                     item.in_doubt = outcome
-            self._close(invocation, running[0], committed=None if running[0].in_doubt else False)
+            self._close(invocation, running[0], None if running[0].in_doubt else False)
             return self._after_handler_error(unit, running, error)
         else:
-            self._close(invocation, running[0], committed=True)
+            self._detachable(unit, self._close, invocation, running[0], True)
             return []
         finally:
             self._callbacks.starting(())
@@ -189,10 +258,11 @@ class Runner:
 
     def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None) -> None:
         has_hooks = invocation is not None and invocation.has_after_commit_hooks
-        following = self._queue[0] if self._queue else None
+        following = self._queue[0] if self._queue and not self._queue[0][0].needs_direct_call else None
         self._needs_barrier |= self._transactions.always_needs_barrier
         durable = (
             self._durable
+            or next(iter(outcomes)).stage is CALLED  # a lost commit would repeat the call
             or has_hooks  # hooks have external effects, so the commit must not be lost
             or not (following or self._needs_barrier)  # cheaper than a barrier
             or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
@@ -219,7 +289,7 @@ class Runner:
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
         self._reporter.committed(outcomes)
 
-    def _close(self, invocation: _Invocation, item: Item, *, committed: bool | None) -> None:
+    def _close(self, invocation: _Invocation, item: Item, committed: bool | None) -> None:
         has_hooks = invocation.has_after_commit_hooks
         if has_hooks and committed is None:
             self._reporter.hooks_skipped(item)
@@ -269,7 +339,7 @@ class Runner:
         if requested_delay(error) is not None and not item.on_dead:
             # The whole unit: splitting it, or running its superseded versions, would call the service again.
             for member in unit:
-                member.failure = Failure(error, Cause.TRANSIENT)
+                member.fail(error, Cause.TRANSIENT)
             return [unit]
         lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
         if _take_rerun(item, error):
@@ -283,8 +353,7 @@ class Runner:
         if len(running) > 1:
             return _halves(unit)
         retry_on = item.handler.retry.retry_on if item.handler and not item.on_dead else ()
-        transient = isinstance(error, retry_on) or errors.is_transient(error)
-        item.failure = Failure(error, Cause.CONNECTION if lost else Cause.TRANSIENT if transient else Cause.EVENT)
+        item.fail(error, Cause.CONNECTION if lost else cause_of(error, retry_on))
         others = [other for other in unit if other is not item]
         return [[item], others] if others else [[item]]
 
@@ -303,7 +372,7 @@ class Runner:
         if len(unit) > 1:
             return _halves(unit)
         if not timed_out and item.failure is None:  # PostgreSQL rejects one of the event's values
-            item.failure = Failure(error, Cause.EVENT)
+            item.fail(error, Cause.EVENT)
             return [unit]
         if not timed_out:
             self._reporter.failure_not_written(item, error)

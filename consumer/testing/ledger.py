@@ -9,6 +9,7 @@ from typing import Any
 
 from consumer.handlers import Consumer
 from consumer.ledger import KEY_BLOCKED, DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
+from outbox.transport import Delivery
 
 
 class MemoryProcessedMessages:
@@ -17,9 +18,11 @@ class MemoryProcessedMessages:
     def __init__(self) -> None:
         self.outcomes: dict[uuid.UUID, str] = {}
 
-    def claim(self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float) -> set[uuid.UUID]:
+    def claim(
+        self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float, outcome: str = "applied"
+    ) -> set[uuid.UUID]:
         fresh = set(ids) - self.outcomes.keys()
-        self.outcomes |= dict.fromkeys(fresh, "applied")
+        self.outcomes |= dict.fromkeys(fresh, outcome)
         return fresh
 
     def claim_waiting(self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float) -> set[uuid.UUID]:
@@ -65,6 +68,9 @@ class MemoryRetries:
                 attempts=retry.attempts, tries=retry.tries, starts=retry.starts, dead_letter=retry.dead_letter,
             )  # fmt: skip
 
+    def park(self, _: object, deliveries: Sequence[Delivery]) -> None:
+        self.schedule(None, [ScheduledRetry(delivery, delivery.event(), KEY_BLOCKED, None) for delivery in deliveries])
+
     def delete(self, _: object, rows: Iterable[LeasedRetry]) -> None:
         for row in rows:
             del self.rows[row.id], self.scheduled[row.id]
@@ -99,8 +105,8 @@ class MemoryKeyBacklog:
     def lock_if_first(self, _: object, key: OrderingKey, event_id: uuid.UUID, _lock_seconds: float) -> bool:
         return self.first(key) in (None, event_id)
 
-    def append(self, _: object, key: OrderingKey, event_id: uuid.UUID, **__: object) -> None:
-        self.keys[event_id] = key
+    def append(self, _: object, key: OrderingKey, ids: Sequence[uuid.UUID], **__: object) -> None:
+        self.keys |= dict.fromkeys(ids, key)
 
     def finish(self, _: object, _key: OrderingKey, event_id: uuid.UUID, _leased: object) -> None:
         self.keys.pop(event_id, None)

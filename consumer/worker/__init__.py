@@ -19,6 +19,5 @@
 """
 
 from consumer.worker.loop import Worker
-from consumer.worker.maintenance import MARGIN_SECONDS
 
-__all__ = ["MARGIN_SECONDS", "Worker"]
+__all__ = ["Worker"]

@@ -18,6 +18,8 @@ from outbox.transport.types import READ_BYTES, bytes_of
 _BATCH_SECONDS = 0.5
 #: After this time, a group's finished deliveries are acknowledged and its unstarted jobs are released.
 _OVERRUN_SECONDS = 1.0
+#: A delivery that has waited this long for a free handler is released to other workers, where order allows.
+RELEASE_SECONDS = 1.0
 #: Target total run time of jobs claimed together, estimated from a moving average.
 _PREFETCH_SECONDS = 0.1
 #: Weight of the latest group in that average.

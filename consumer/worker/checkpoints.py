@@ -21,22 +21,21 @@ from dataclasses import replace
 from typing import NoReturn
 
 from consumer.ledger.checkpoints import Checkpoints, StoredCheckpoints
-from consumer.ledger.gaps import Cause, Gaps
-from consumer.processing.processor import Processor
-from consumer.worker.background import BackgroundTask
+from consumer.ledger.gaps import Cause
+from consumer.processing.gateway import Gateway
 from consumer.worker.context import WorkerContext
 from consumer.worker.takeover import Comparison
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
-from outbox.transport import Router, replay_stream, topic_of
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import replay_stream, topic_of
 from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
-from outbox.transport.redis.relayed import RelayedTransport
 
 _log = logging.getLogger("consumer.worker")
 
 #: Checks per takeover period.
-_CHECKS = 3
+CHECKS = 3
 #: Updates after which a worker switches to a new row. Under a long-lived snapshot, each update scans all old versions.
 _CHECKPOINTS_PER_WRITER = 1000
 #: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
@@ -51,16 +50,16 @@ class CheckpointWriter:
         server: The server that committed it.
     """
 
-    def __init__(self, processor: Processor, queries: Checkpoints, referenced: Collection[uuid.UUID]) -> None:
-        self._processor, self._queries = processor, queries
+    def __init__(self, gateway: Gateway, queries: Checkpoints, referenced: Collection[uuid.UUID]) -> None:
+        self._gateway, self._queries = gateway, queries
         self.id = uuid.uuid4()
         self.seq = self._attempted = 0
-        self.server = processor.query(self._queries.register, self.id, referenced)
+        self.server = gateway.query(self._queries.register, self.id, referenced)
 
     def advance(self) -> bool:
         """Commit the next checkpoint. Return False if the database has lost the previous one."""
         self._attempted += 1  # a value whose reply was lost may have committed, and must not be reused
-        server = self._processor.query(self._queries.advance, self.id, self.seq, self._attempted)
+        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted)
         if server is not None:
             self.seq, self.server = self._attempted, server
         return server is not None
@@ -71,29 +70,15 @@ class Checkpointer:
 
     Args:
         streams: All streams of the subscription.
-        is_busy: Whether the worker is processing a group. Called from another thread.
         on_gap: Called after a gap was opened.
-
-    Attributes:
-        timer: When the next check is due.
     """
 
-    def __init__(
-        self,
-        context: WorkerContext,
-        processor: Processor,
-        streams: Collection[str],
-        is_busy: Callable[[], bool],
-        on_gap: Callable[[], None],
-    ) -> None:
-        self._group, self._transport = context.consumer.name, context.transport
+    def __init__(self, context: WorkerContext, streams: Collection[str], on_gap: Callable[[], None]) -> None:
+        self._group, self._topics, self._transport = context.consumer.name, context.consumer.topics, context.transport
         self._takeover_seconds = context.settings.takeover_seconds
-        self._processor, self._observe = processor, context.observe
+        self._gateway, self._observe, self._gaps = context.gateway, context.observe, context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
-        self._gaps = Gaps(self._group, context.settings.schema_name)
-        self._topics = context.consumer.topics
-        redis = self._transport.streams if isinstance(self._transport, Router) else self._transport
-        self._store = redis.checkpoints if isinstance(redis, RelayedTransport) else None
+        self._store, self._reports = context.capabilities.checkpoints, context.capabilities.reports
         self._streams = list(streams)
         self._published = [stream for stream in streams if stream != replay_stream(topic_of(stream), self._group)]
         self._on_gap = on_gap
@@ -102,19 +87,16 @@ class Checkpointer:
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it refused this database
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
-        self._positions_timer, self._refusal_log = Timer(), Timer()
-        self.timer = Timer()
-        self.keepalive = BackgroundTask("touch-checkpoints", self._takeover_seconds / _CHECKS, is_busy, self._touch)
+        self._positions_timer, self._refusal_log = Timer(), Throttle(_REMIND_SECONDS)
 
-    def run_due(self, *, has_unacknowledged: bool) -> None:
-        """Verify the checkpoints if a check is due.
+    def verify(self, *, has_unacknowledged: bool) -> None:
+        """Verify the checkpoints. Call it `CHECKS` times per takeover period.
 
         Raises:
             StaleConsumer: This database must not process events now.
         """
-        if self._store and self.timer.is_due():
+        if self._store:
             self._check(self._store, has_unacknowledged)
-            self.timer.reset(self._takeover_seconds / _CHECKS)
 
     def save(self, streams: Collection[str]) -> None:
         """Commit a checkpoint and save it in the streams that are about to be acknowledged.
@@ -132,6 +114,11 @@ class Checkpointer:
             if unavailable := self._handle_errors(errors):
                 raise unavailable
 
+    def touch(self) -> None:
+        """From another thread: stay active during a slow handler, so that a copy cannot take over."""
+        if self._store and (writer := self._writer):
+            self._store.touch(self._group, self._streams, writer.id)
+
     def leave(self) -> None:
         """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
         writer, self._writer = self._writer, None
@@ -147,7 +134,7 @@ class Checkpointer:
             return
         writers = {checkpoint.writer for stream in found.values() for checkpoint in stream.checkpoints}
         own = {self._writer.id} if self._writer else set()
-        stored = self._processor.query(self._queries.load, writers | own)
+        stored = self._gateway.query(self._queries.load, writers | own)
         if self._writer and stored.seqs.get(self._writer.id, -1) < self._writer.seq:
             self._writer, self._reverted = None, True
         comparison = Comparison.of(found.values(), stored, self._takeover_seconds)
@@ -163,11 +150,11 @@ class Checkpointer:
             lost = [name for name, stream in found.items() if not stream.is_complete]
             self._open_gaps([name for name in lost if name in stored.positions], stored, "unverified")
         if stored.refusal:
-            self._processor.query(self._queries.clear_refusal)
+            self._gateway.query(self._queries.clear_refusal)
 
         writer = self._writer
         if writer is None or writer.seq >= _CHECKPOINTS_PER_WRITER:
-            writer = CheckpointWriter(self._processor, self._queries, writers)
+            writer = CheckpointWriter(self._gateway, self._queries, writers)
         if not writer.advance() or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer, self._server, self._reverted = writer, writer.server, False
@@ -181,7 +168,7 @@ class Checkpointer:
         self._handle_errors(errors)
         verified = {name: positions[name] for name in positions if name in found and name not in errors}
         if verified and not comparison.foreign:
-            self._processor.query(self._queries.save_positions, verified, writer.id, writer.seq)
+            self._gateway.query(self._queries.save_positions, verified, writer.id, writer.seq)
             self._positions_timer.reset(self._takeover_seconds)
 
     def _read_positions(self) -> dict[str, str | None]:
@@ -217,17 +204,16 @@ class Checkpointer:
         is_copy = before is not None and any(seq > before.get(name, 0) for name, seq in self._foreign_seqs.items())
         is_copy = is_copy and not comparison.has_precedence
         if is_copy:
-            self._processor.query(self._queries.refuse, self._published)
+            self._gateway.query(self._queries.refuse, self._published)
         self._refuse(is_copy or comparison.is_refused, comparison.is_refused_permanently)
 
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
         error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
         self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
-        if is_copy and isinstance(self._transport, Router) and self._transport.reports:
+        if is_copy and self._reports:
             with suppress(TransportError):
-                self._transport.reports.write_refusal(self._group, self._topics)
-        if is_copy and self._refusal_log.is_due():
-            self._refusal_log.reset(_REMIND_SECONDS)
+                self._reports.write_refusal(self._group, self._topics)
+        if is_copy and self._refusal_log.allows():
             _log.error("%s", error, extra={"action": "copy_refused"})
         raise error
 
@@ -244,14 +230,8 @@ class Checkpointer:
 
     def _open_gaps(self, streams: Collection[str], stored: StoredCheckpoints, cause: Cause) -> None:
         for stream in streams:
-            self._processor.query(self._gaps.open, stream, stored.positions.get(stream), cause)
+            self._gateway.query(self._gaps.open, stream, stored.positions.get(stream), cause)
             self._on_gap()
-
-    def _touch(self) -> None:
-        """Stay active during a slow handler, so that a copy cannot take over."""
-        if self._store and (writer := self._writer):
-            with suppress(TransportError):
-                self._store.touch(self._group, self._streams, writer.id)
 
     def _handle_errors(self, errors: Mapping[str, TransportError]) -> TransportUnavailable | None:
         """Continue without the checkpoints that Redis rejects. Return the first error that is an outage."""

@@ -42,10 +42,7 @@ def create_engine(consumer_name: str, settings: ConsumerSettings) -> sqlalchemy.
 
 
 def create_processor(
-    context: WorkerContext,
-    engine: sqlalchemy.Engine,
-    starting: Callable[[Sequence[Item]], None],
-    on_overdue: Callable[[], None] | None,
+    context: WorkerContext, starting: Callable[[Sequence[Item]], None], on_overdue: Callable[[], None] | None
 ) -> Processor:
     """Return the processor of the worker's own thread. See `Processor` for the callbacks."""
     settings = context.settings
@@ -53,7 +50,7 @@ def create_processor(
     lock_wait = min(_LOCK_WAIT_SECONDS, settings.claim_seconds / 4)
     return Processor(
         context.consumer,
-        engine,
+        context.gateway.engine,
         settings.schema_name,
         lock_wait,
         ProcessingLimits(settings.max_deliveries, settings.no_handler_seconds, settings.gap_seconds),

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from consumer.handlers import Consumer
+from consumer.processing.gateway import Gateway
 from consumer.settings import ConsumerSettings
 from consumer.worker.isolation import SuspectLock
 from consumer.worker.shared_state import WorkerState
 from outbox.retry import Stop
 from outbox.telemetry import Observer
 from outbox.transport import Transport
+from outbox.transport.capabilities import Capabilities
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerContext:
-    """One worker's configuration, transport and identity."""
+    """One worker's configuration, servers and identity."""
 
     consumer: Consumer
     settings: ConsumerSettings
     transport: Transport
+    capabilities: Capabilities  # of the transport
+    gateway: Gateway
     name: str  # in the consumer group
     state: WorkerState
     observe: Observer  # never raises
     observed: bool  # an observer was given
     stopping: Stop
-    suspect_lock: SuspectLock = field(default_factory=SuspectLock)
+    suspect_lock: SuspectLock

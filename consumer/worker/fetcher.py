@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 
-from consumer.ledger import LeasedRetry
-from consumer.processing.outcomes import APPLIED, DEAD, PARKED, RETRY, Item, Outcome
-from consumer.processing.processor import Processor
+from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
 from consumer.worker.gaps import GapTracker
-from consumer.worker.held import HeldDeliveries
+from consumer.worker.lanes import LaneOwnership
 from consumer.worker.limits import FailureLimits
+from consumer.worker.locked_keys import LockedKeys
+from consumer.worker.prefetch import Prefetcher
 from consumer.worker.reader import DeliveryReader
 from consumer.worker.reclaim import Reclaimer
 from consumer.worker.retries import RetryPoller
@@ -27,27 +28,29 @@ _STOP_SECONDS = 1.0
 
 
 class Fetcher:
-    """Alternates between new deliveries, reclaimed deliveries and retries."""
+    """Alternates between new deliveries, reclaimed deliveries and retries, and adds them to `Deliveries`."""
 
     def __init__(
         self,
         context: WorkerContext,
-        processor: Processor,
         subscription: Subscription,
         sizer: BatchSizer,
-        held: HeldDeliveries,
+        deliveries: Deliveries,
+        limits: FailureLimits,
+        gaps: GapTracker,
+        lanes: LaneOwnership | None,
         *,
         suspects: bool,
     ) -> None:
         self._settings, self._stopping = context.settings, context.stopping
-        self._subscription, self._held = subscription, held
-        self.reader = DeliveryReader(context, subscription, sizer, held)
-        self.retries = RetryPoller(context, processor, sizer, suspects)
-        self.limits = FailureLimits(context, processor)
-        self._gaps = GapTracker(context, subscription, processor.autocommit)
-        self._reclaimer = Reclaimer(context, subscription, sizer, held)
-        is_ordered = context.consumer.has_key_order
-        self._sequencer = Sequencer(context, processor, subscription, sizer, held) if is_ordered else None
+        self._subscription, self._deliveries, self._limits, self._gaps = subscription, deliveries, limits, gaps
+        self._prefetcher, self._locked = Prefetcher(deliveries), LockedKeys(context, deliveries)
+        self._reader = DeliveryReader(context, subscription, sizer, self._prefetcher)
+        self._retries = RetryPoller(context, sizer, suspects)
+        self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
+        self._sequencer = lanes and Sequencer(
+            context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._prefetcher.wait
+        )
         self._scanner = self._sequencer or self._reclaimer
         self._idle = False  # the last read was empty
         self._suspect_ran = False
@@ -62,9 +65,9 @@ class Fetcher:
         if self._sequencer:
             self._sequencer.run_due()
         self._gaps.run_due()
-        if self._sequencer and self._sequencer.awaits_isolation and not self.limits.too_many_retries:
+        if self._sequencer and self._sequencer.awaits_isolation and not self._limits.too_many_retries:
             return self._sequencer.reclaim()
-        if self._held.suspects and not self._suspect_ran and self._reclaimer.suspects_timer.is_due():
+        if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
             return self._next_suspect()
         self._suspect_ran = False
         self._redeliveries_first = not self._redeliveries_first
@@ -79,59 +82,65 @@ class Fetcher:
         self._idle = not found
         return found or self._next_suspect()
 
-    def reschedule(self, counts: Counter[Outcome]) -> None:
-        """Poll for retries and check the limits sooner if a group had failures."""
+    def prefetch(self, running: int, waiting: int) -> None:
+        """See `DeliveryReader.prefetch`."""
+        self._reader.prefetch(self._readable(), running, waiting)
+
+    def wait_for_prefetch(self) -> None:
+        """Thread-safe."""
+        self._prefetcher.wait()
+
+    def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
+        """Poll for retries and check the limits when the outcomes of these items require it."""
+        if counts[HELD] and any(item.leased_retry and item.outcome is HELD for item in items):
+            self._retries.postpone()  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:
-            self.limits.timer.trigger(self.retries.poll_soon(self._idle))
+            self._limits.check_within(self._retries.poll_soon(self._idle))
         if counts[DEAD]:
-            self.limits.timer.trigger()
+            self._limits.check_within(0)
+        if self._sequencer and (advanced := [item for item in items if item.leased_retry and item.outcome is APPLIED]):
+            done = {id(item.delivery) for item in advanced}
+            ahead = {row.read_ahead_of for row in leased(self._deliveries.of(FETCHED, RUNNING)) if id(row) not in done}
+            if {item.ordering_key for item in advanced} - ahead - {None}:  # more of the key's backlog may be due
+                self._retries.poll_soon(idle=True)
 
-    def continue_keys(self, items: Sequence[Item]) -> None:
-        """For each `Order.KEY` item, schedule another attempt if it was held, or else more of its key's backlog."""
-        if not self._sequencer:
-            return
-        self._sequencer.deferred.defer(items)
-        advanced = {item.ordering_key for item in items if item.leased_retry and item.outcome is APPLIED} - {None}
-        if advanced and advanced - {each.read_ahead_of for each in self._held.fetched if isinstance(each, LeasedRetry)}:
-            self.retries.timer.trigger()
-
-    def free_lanes_of(self, crashed: Collection[str]) -> None:
-        """Free the lanes of crashed workers."""
-        if self._sequencer:
-            self._sequencer.lanes.evict(crashed)
-
-    def close(self) -> None:
-        """Free this worker's lanes. Thread-safe."""
-        if self._sequencer:
-            self._sequencer.lanes.leave()
+    def block_locked_keys(self, items: Sequence[Item]) -> list[Item]:
+        """Block the new `Order.KEY` items that are HELD, and return the other items."""
+        locked = {item for item in items if item.outcome is HELD and item.ordering_key and not item.leased_retry}
+        if locked:
+            self._locked.block(locked)
+        return [item for item in items if item not in locked]
 
     def _next_suspect(self) -> list[Delivery]:
-        if self._held.fetched:  # a crash of a running handler would count against the suspect
+        if self._deliveries.has(FETCHED, RUNNING):  # a crash of another handler would count against the suspect
             return []
         self._suspect_ran = True
         return self._reclaimer.next_suspect()
 
     def _reclaim(self) -> list[Delivery]:
-        return [] if self.limits.too_many_retries else self._scanner.reclaim()
+        return [] if self._limits.too_many_retries else self._scanner.reclaim()
 
     def _lease(self) -> list[Delivery]:
-        return self.retries.lease(self._idle, self._scanner.timer.due_at)
+        self._deliveries.add(found := self._retries.lease(self._idle, self._scanner.due_at))
+        return found
+
+    def _readable(self) -> list[str]:
+        available = self._gaps.available_streams()
+        return self._sequencer.select(available) if self._sequencer else available
 
     def _read(self, max_wait_seconds: float) -> list[Delivery]:
         """Read new deliveries, blocking until other work is due.
 
         If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
         """
-        if self._subscription.usable is None:
+        if not self._subscription.is_open:
             return []
-        due = min(
-            self.retries.timer.due_at, self.retries.wake_timer.due_at, self.limits.timer.due_at, self._gaps.timer.due_at
-        )
-        if not self.limits.too_many_retries:  # otherwise reclaiming is paused too
-            due = min(0.0 if self._held.suspects else self._scanner.due_at, due)
+        due = min(self._retries.due_at, self._limits.due_at, self._gaps.due_at)
+        if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
+            due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
-        if self.limits.too_many_retries:
+        if self._limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []
-        found = self.reader.read(wait)
-        return self._sequencer.admit(found) if self._sequencer else found
+        found = self._reader.read(self._readable(), wait)
+        return self._locked.add(self._sequencer.admit(found) if self._sequencer else found)

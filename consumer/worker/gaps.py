@@ -9,13 +9,12 @@ import logging
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import psycopg
 
-from consumer.ledger import Connection, Ledger
+from consumer.ledger import Connection
 from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
 from consumer.worker.backfill import Backfiller, request_for
@@ -24,8 +23,9 @@ from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
+from outbox.telemetry.repeats import Throttle
 from outbox.transport import streams_of
-from outbox.transport.redis.backfill import BackfillChannel, backfill_channel
+from outbox.transport.redis.backfill import BackfillChannel
 
 _log = logging.getLogger("consumer.worker")
 
@@ -35,15 +35,15 @@ _IDLE_SECONDS, _BUSY_SECONDS, _POLL_FRACTION = 5.0, 0.05, 0.1
 _PAGE_SECONDS = 0.5
 #: Interval for repeating a request that has no reply.
 _RESEND_SECONDS = 2.0
-#: New events are held back for this long while the relay does not reply.
+#: New events await a backfill for this long while the relay does not reply.
 HOLD_SECONDS = 10.0
 _REMIND_SECONDS = 3600.0
 
 
-def register_new_topics(context: WorkerContext, ledger: Ledger, connection: Connection) -> None:
+def register_new_topics(context: WorkerContext, connection: Connection) -> None:
     """Record where the consumer begins in each new topic. Must precede its first read and `Retention.register`."""
-    consumer = context.consumer
-    if consumer.has_queues or (backfill_channel(context.transport) is None and consumer.start is None):
+    consumer, ledger = context.consumer, context.gateway.ledger
+    if consumer.has_queues or (context.capabilities.backfills is None and consumer.start is None):
         return
     for topic in ledger.gaps.new_topics(connection, consumer.topics):
         for stream in streams_of(topic, context.settings.lanes.get(topic, 1)):
@@ -70,30 +70,41 @@ class _Request:
 
 
 class GapTracker:
-    """Drives the backfill of a worker's streams. `timer` is the time of the next poll."""
+    """Drives the backfill of a worker's streams."""
 
-    def __init__(
-        self,
-        context: WorkerContext,
-        subscription: Subscription,
-        connect: Callable[[], AbstractContextManager[Connection]],
-    ) -> None:
-        self._consumer, self._transport = context.consumer, context.transport
-        self._observe, self._subscription, self._connect = context.observe, subscription, connect
-        self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
-        self._channel = backfill_channel(context.transport)
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+        self._consumer, self._transport, self._channel = (
+            context.consumer,
+            context.transport,
+            context.capabilities.backfills,
+        )
+        self._observe, self._subscription, self._gateway = context.observe, subscription, context.gateway
+        self._ledger = context.gateway.ledger
         self._backfiller = Backfiller(context, self._ledger)
-        self.timer = subscription.gaps_timer
-        self._denied = False
+        self._timer, self._denial_log, self._gaps_log = Timer(), Throttle(), Throttle(_REMIND_SECONDS)
         self._requests: dict[uuid.UUID, _Request] = {}
-        self._logged: dict[tuple[str, str], Timer] = {}  # by stream and condition
+        self._awaiting_backfill: set[str] = set()  # streams whose older events come first
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next poll."""
+        return self._timer.due_at
+
+    def poll_soon(self) -> None:
+        """Call when a gap may have been opened."""
+        self._timer.trigger()
+
+    def available_streams(self) -> list[str]:
+        """Return the usable streams that do not await a backfill, or all of them if every one does."""
+        usable = self._subscription.usable
+        return [stream for stream in usable if stream not in self._awaiting_backfill] or usable
 
     def run_due(self) -> None:
         """Advance each gap by at most one page, if a poll is due."""
-        if not self.timer.is_due():
+        if not self._timer.is_due():
             return
-        delay, held_back = _IDLE_SECONDS, set()
-        with self._connect() as connection:
+        delay, awaiting = _IDLE_SECONDS, set()
+        with self._gateway.autocommit() as connection:
             gaps = self._load(connection)
             for gap in gaps:
                 if gap.state == "expired" or (gap.state == "skipped" and gap.events):
@@ -116,11 +127,11 @@ class GapTracker:
                     # Order.KEY waits for a relay that is known to exist, however long it takes.
                     must_wait = served or (self._consumer.has_key_order and gap.idle_seconds is not None)
                 if must_wait and request_for(gap).mode == "publish":
-                    held_back.add(gap.stream)
-        self._subscription.held_back = held_back
+                    awaiting.add(gap.stream)
+        self._awaiting_backfill = awaiting
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
         self._report(gaps)
-        self.timer.reset(delay)
+        self._timer.reset(delay)
 
     def _load(self, connection: Connection) -> list[Gap]:
         """Return the gaps of this worker's streams, after resolving the skipped ones that need no report."""
@@ -174,8 +185,7 @@ class GapTracker:
     def _log_unusable(self, gap: Gap, error: StreamUnusable) -> None:
         if error.code != "NOPERM":
             _log.debug("cannot request a backfill of stream %s: %s", gap.stream, error)
-        elif not self._denied:
-            self._denied = True
+        elif self._denial_log.allows():
             _log.warning(
                 "cannot check stream %s for missing events: %s. Apply the Redis permissions that `outbox acl` prints",
                 gap.stream,
@@ -187,12 +197,9 @@ class GapTracker:
         reports = [(gap, found) for gap in gaps if (found := summarize_gap(gap))]
         counts = Counter(found.condition for _, found in reports)
         self._observe(OpenGaps(self._consumer.name, tuple((name, counts[name]) for name in CONDITIONS)))
-        previous, self._logged = self._logged, {}
+        self._gaps_log.retain({(gap.stream, found.condition) for gap, found in reports})
         for gap, found in reports:
-            key = gap.stream, found.condition
-            timer = self._logged[key] = previous.get(key, Timer())
-            if timer.is_due():
-                timer.reset(_REMIND_SECONDS)
+            if self._gaps_log.allows((gap.stream, found.condition)):
                 expected = found.condition == "backfilling" and gap.cause == "late"
                 _log.log(
                     logging.INFO if expected else logging.ERROR if found.condition == "expired" else logging.WARNING,

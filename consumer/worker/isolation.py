@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import threading
 
+#: An event with more unexplained deliveries than this is a suspected poison message.
+SUSPECT_AFTER = 2
 #: Maximum wait for the lock. It outlasts another worker's empty poll, which may recur at the same instants as ours.
 _WAIT_SECONDS = 0.05
 

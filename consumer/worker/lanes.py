@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 
 from consumer.ledger.lanes import LaneLeases, Member
-from consumer.processing.processor import Processor
-from consumer.worker.background import BackgroundTask
 from consumer.worker.context import WorkerContext
+from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable
-from outbox.scheduler import Timer
 from outbox.transport import replay_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
@@ -51,17 +50,15 @@ def assign(members: Sequence[Member]) -> dict[str, uuid.UUID]:
 class LaneOwnership:
     """One worker's lease and lanes. A topic's replay stream goes with its first lane.
 
-    Args:
-        is_busy: Whether the worker is processing deliveries. Meanwhile, a background thread renews the lease.
-
     Attributes:
         streams: The streams that this worker may read.
-        timer: When the lease is next renewed and the lanes rebalanced.
+        due_at: The monotonic time at which to call `rebalance`.
     """
 
-    def __init__(self, context: WorkerContext, processor: Processor, is_busy: Callable[[], bool]) -> None:
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
         consumer, settings = context.consumer, context.settings
-        self._consumer, self._name, self._processor = consumer.name, context.name, processor
+        self._consumer, self._name, self._gateway = consumer.name, context.name, context.gateway
+        self._subscription = subscription
         self._leases = LaneLeases(consumer.name, settings.schema_name)
         self._token = uuid.uuid4()
         self._lease_seconds = settings.claim_seconds
@@ -71,12 +68,10 @@ class LaneOwnership:
             first, *others = streams_of(topic, settings.lanes.get(topic, 1))
             self._streams_by_lane |= {first: {first, replay_stream(topic, consumer.name)}} | {s: {s} for s in others}
         self._renewal_lock = threading.Lock()  # prevents a background renewal after `leave`
-        self._has_joined = False
+        self._has_joined = self._has_left = False
         self._lanes: set[str] = set()
         self.streams: set[str] = set()
-        self.timer = Timer()
-        self._is_busy = is_busy
-        self._keepalive = BackgroundTask("renew-lanes", settings.claim_seconds / _RENEWALS, lambda: True, self._keep)
+        self.due_at = 0.0
 
     def rebalance(self, in_use: Collection[str]) -> None:
         """Renew the lease, take the free lanes assigned to this worker, and stop reading those assigned to others.
@@ -88,31 +83,34 @@ class LaneOwnership:
             DatabaseUnavailable: PostgreSQL failed.
         """
         self._has_joined = True
-        self._keepalive.start()
         members = self._renew()
         owned = {lane for member in members if member.token == self._token for lane in member.owned}
         wanted = {lane for lane, token in assign(members).items() if token == self._token}
         if free := wanted.difference(*(member.owned for member in members)):
-            owned |= self._processor.query(self._leases.acquire, self._token, free)
+            owned |= self._gateway.query(self._leases.acquire, self._token, free)
         self._set_lanes(owned & wanted)
         if finished := [lane for lane in owned - wanted if self._streams_by_lane[lane].isdisjoint(in_use)]:
-            self._processor.query(self._leases.release, self._token, finished)
-        self.timer.reset(self._poll_seconds)
+            self._gateway.query(self._leases.release, self._token, finished)
+        self.due_at = time.monotonic() + self._poll_seconds
+
+    def keep(self) -> None:
+        """From another thread: renew the lease. During an outage it expires, as other workers may still reach Redis."""
+        if self._has_joined and self._subscription.is_open:
+            self._renew()
 
     def evict(self, names: Collection[str]) -> None:
         """Free the lanes of crashed workers without waiting for their leases to expire."""
-        self._processor.query(self._leases.evict, names, self._token)
-        self.timer.trigger()
+        self._gateway.query(self._leases.evict, names, self._token)
+        self.due_at = 0.0
 
     def leave(self) -> None:
         """Free this worker's lanes permanently. If PostgreSQL is unavailable, the lease expires instead."""
-        self._keepalive.close()
-        self.streams = set()
+        self._has_left, self.streams = True, set()
         if self._has_joined:
             self._has_joined = False
             try:
                 with self._renewal_lock:
-                    self._processor.query(self._leases.leave, self._token)
+                    self._gateway.query(self._leases.leave, self._token)
             except DatabaseUnavailable as error:
                 _log.debug("could not free the lanes: %s", error)
 
@@ -131,16 +129,7 @@ class LaneOwnership:
 
     def _renew(self) -> list[Member]:
         with self._renewal_lock:
-            if self._keepalive.is_closed:
+            if self._has_left:
                 return []
             lanes = list(self._streams_by_lane)
-            return self._processor.query(self._leases.renew, self._token, self._name, lanes, self._lease_seconds)
-
-    def _keep(self) -> float | None:
-        try:
-            if self._is_busy():
-                self._renew()
-        except DatabaseUnavailable as error:
-            _log.debug("cannot renew the lease on the lanes; will retry: %s", error)
-            return self._poll_seconds
-        return None
+            return self._gateway.query(self._leases.renew, self._token, self._name, lanes, self._lease_seconds)

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import logging
-import time
 
-from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
 from consumer.worker.pause import PausePoller
 from consumer.worker.status_report import StatusReporter
 from outbox.scheduler import Timer
 from outbox.telemetry import OperatorPause, Paused
+from outbox.telemetry.repeats import Throttle
 
 _log = logging.getLogger("consumer.worker")
-
 
 #: Interval for counting dead letters and retries.
 LIMITS_SECONDS = 5.0
@@ -24,35 +22,37 @@ _REMIND_SECONDS = 60.0
 class FailureLimits:
     """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
 
-    def __init__(self, context: WorkerContext, processor: Processor) -> None:
-        self._consumer = context.consumer
-        self._settings = context.settings
-        self._observe = context.observe
-        self._processor = processor
-        self.reporter = StatusReporter(context, processor.summarize_failures, processor.summarize_gaps)
-        self._operator = PausePoller(context, processor)
-        self.timer = Timer()
-        self._logged_at = float("-inf")
+    def __init__(self, context: WorkerContext) -> None:
+        self._consumer, self._settings, self._observe = context.consumer, context.settings, context.observe
+        self._gateway, self._reporter, self._operator = context.gateway, StatusReporter(context), PausePoller(context)
+        self._timer, self._status_log = Timer(), Throttle(_REMIND_SECONDS)
         self.too_many_dead = self.too_many_retries = False
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next check."""
+        return self._timer.due_at
+
+    def check_within(self, seconds: float) -> None:
+        self._timer.trigger(seconds)
 
     def is_paused_by_operator(self) -> bool:
         """Return whether an operator has paused the consumer. Queries PostgreSQL at most twice per second."""
         if self._operator.poll():
-            self.timer.trigger()  # reports the change
+            self._timer.trigger()  # reports the change
         return self._operator.pause is not None
 
     def is_paused(self) -> bool:
         """Return whether an operator or the dead letter limit pauses processing.
 
-        Also check the retry limit, which pauses reading.
+        Also check the retry limit, which pauses reading, and write the status report, if that is due.
         """
         settings, by_operator = self._settings, self.is_paused_by_operator()
-        if self.timer.is_due():
-            self.timer.reset(LIMITS_SECONDS)
-            limit = settings.dead_letter_limit
-            dead, waiting = self._processor.count_failures(
-                settings.dead_letter_window_seconds, limit, settings.max_waiting
-            )
+        if self._timer.is_due():
+            self._timer.reset(LIMITS_SECONDS)
+            limit, ledger, query = settings.dead_letter_limit, self._gateway.ledger, self._gateway.query
+            dead = query(ledger.dead_letters.count_recent, settings.dead_letter_window_seconds, limit)
+            waiting = query(ledger.retries.count, settings.max_waiting)
             before = self.too_many_dead, self.too_many_retries
             self.too_many_dead, self.too_many_retries = 0 < limit <= dead, waiting >= settings.max_waiting
             self._log_status(before)
@@ -60,14 +60,14 @@ class FailureLimits:
             reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
             pause = self._operator.pause
             self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
-            self.reporter.report(reason, bool(dead or waiting), pause.since if pause else None)
+            self._reporter.report(reason, bool(dead or waiting), pause.since if pause else None)
         return self.too_many_dead or by_operator
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
         settings, name, now = self._settings, self._consumer.name, (self.too_many_dead, self.too_many_retries)
-        if now == before and (not any(now) or time.monotonic() < self._logged_at + _REMIND_SECONDS):
+        self._status_log.retain([now])
+        if not (any(now) or any(before)) or not self._status_log.allows(now):
             return
-        self._logged_at = time.monotonic()
         if self.too_many_dead:
             _log.error(
                 "consumer %s is paused: %d dead letters within %g s (CONSUMER_DEAD_LETTER_LIMIT). Inspect them with: "

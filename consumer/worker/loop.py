@@ -18,30 +18,38 @@ from contextlib import suppress
 import sqlalchemy
 
 from consumer.handlers import Consumer
+from consumer.ledger import Ledger
 from consumer.processing.event_loop import HandlerLoop, selected_loop
+from consumer.processing.gateway import Gateway
 from consumer.processing.invocation import close_thread
 from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
-from consumer.worker.checkpoints import Checkpointer
+from consumer.worker.checkpoints import CHECKS, Checkpointer
 from consumer.worker.concurrent.dispatcher import Dispatcher
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
 from consumer.worker.crash_recovery import CrashRecovery
+from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
 from consumer.worker.fetcher import Fetcher
-from consumer.worker.groups import GroupRunner
-from consumer.worker.held import HeldDeliveries
+from consumer.worker.gaps import GapTracker
 from consumer.worker.isolation import SuspectLock
-from consumer.worker.maintenance import Maintenance
+from consumer.worker.lanes import LaneOwnership
+from consumer.worker.limits import FailureLimits
+from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
 from consumer.worker.progress import ProgressReporter
+from consumer.worker.renewal import Renewal
+from consumer.worker.serial import SerialRunner
 from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
+from outbox.scheduler import Scheduler, Timer
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
+from outbox.transport.capabilities import capabilities_of, warn_if_undeclared
 
 _log = logging.getLogger("consumer.worker")
 
@@ -62,7 +70,7 @@ class Worker:
         suspect_lock: Shared by the workers of a process, so that they run one such event at a time.
 
     Attributes:
-        pulses: The worker's heartbeat, for `outbox.telemetry.health`.
+        heartbeats: The worker's heartbeat, for `outbox.telemetry.health`. Also named `pulses`.
         started: Set once the worker has validated its settings and tables, or found a server unavailable.
 
     Raises:
@@ -92,7 +100,7 @@ class Worker:
         self._own_engine = engine is None
         self._engine = engine or create_engine(consumer.name, settings)
         self._state = note or WorkerState.private()
-        self.pulses = {"worker-0": self._state.heartbeat}
+        self.heartbeats = self.pulses = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self.started = threading.Event()
         self._stopping = Stop()
@@ -103,6 +111,8 @@ class Worker:
             consumer,
             settings,
             self._transport,
+            capabilities_of(self._transport),
+            Gateway(self._engine, Ledger(consumer.name, settings.schema_name)),
             self._name,
             self._state,
             guarded(observer),
@@ -110,24 +120,39 @@ class Worker:
             self._stopping,
             self._suspect_lock,
         )
+        warn_if_undeclared(self._transport, _log)
         self._subscription = subscription = Subscription(context)
-        streams = subscription.streams
-        self._sizer = BatchSizer(settings.batch_size, len(streams), after_crash=bool(wills), jobs=consumer.has_queues)
-        progress = ProgressReporter(context, self._sizer, shared=note is not None)
-        self._processor = create_processor(context, self._engine, progress.handler_running, on_overdue)
+        sizer = BatchSizer(
+            settings.batch_size, len(subscription.streams), after_crash=bool(wills), jobs=consumer.has_queues
+        )
+        progress = ProgressReporter(context, sizer, shared=note is not None)
+        self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
-        self._checkpointer = Checkpointer(
-            context, self._processor, streams, lambda: bool(self._held.running), subscription.gaps_timer.trigger
-        )
-        self._held: HeldDeliveries = HeldDeliveries(context, self._processor, self._checkpointer)
-        held = self._held
-        self._fetcher = Fetcher(context, self._processor, subscription, self._sizer, held, suspects=suspects)
-        runner = Dispatcher if settings.concurrency > 1 else GroupRunner
-        self._runner = runner(context, self._processor, self._sizer, held, self._fetcher, progress)
-        self._maintenance = Maintenance(context, self._engine, subscription)
-        self._crash_recovery = CrashRecovery(
-            context, self._processor, subscription, held, wills, self._fetcher.free_lanes_of
-        )
+        gaps = GapTracker(context, subscription)
+        self._checkpointer = Checkpointer(context, subscription.streams, gaps.poll_soon)
+        self._deliveries = deliveries = Deliveries(context, self._checkpointer)
+        self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
+        self._limits = limits = FailureLimits(context)
+        self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lanes, suspects=suspects)
+        self._renewal = Renewal(context, deliveries, self._checkpointer, lanes)
+        runner = Dispatcher if settings.concurrency > 1 else SerialRunner
+        self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
+        recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, wills)
+        self._schedule(Maintenance(context, subscription, gaps), recovery)
+
+    def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery) -> None:
+        """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
+        self._scheduler = Scheduler()
+        every, inherited = self._scheduler.every, self._state.maintenance_due
+        every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        every(0, self._subscription.refresh)  # validates the settings before anything is purged
+        every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
+        every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
+        every(0, self._processor.check_database)
+        every(0, self.started.set)
+        self._next_verification = every(self._settings.takeover_seconds / CHECKS, self._verify_checkpoints)
+        every(0, recovery.recover)
+        every(0, self._deliveries.acknowledge)
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -154,7 +179,7 @@ class Worker:
                     break
                 if counts:
                     self._state.mark_progress()
-                _update_heartbeat(self._state, self._subscription)
+                self._update_heartbeat()
             with self._loop.selected():
                 self._runner.drain()
         finally:
@@ -181,8 +206,8 @@ class Worker:
         """
         with self._closing:
             if not self._closed:
-                working = set(map(id, self._runner.stop_starting()))
-                self._held.release([d for d in self._held.all() if id(d) not in working])
+                self._runner.stop_starting()
+                self._release(*UNSTARTED)
 
     def abandon(self) -> None:
         """Roll back the open transactions, cancel async handlers and release all deliveries.
@@ -196,13 +221,14 @@ class Worker:
         """
         self._runner.abort()  # first, so that a cancellation cannot be recorded as a failure
         self._loop.cancel_calls()
-        self._held.stop_renewal()
+        self._renewal.close()
         try:
             with self._closing:
                 if not self._closed:
-                    self._held.release(self._held.all())
+                    self._release(RUNNING, *UNSTARTED)
         finally:
-            self._fetcher.close()
+            if self._lanes:
+                self._lanes.leave()
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
@@ -210,8 +236,7 @@ class Worker:
             return
         with self._loop.selected():
             self._runner.close()
-        self._held.stop_renewal()
-        self._checkpointer.keepalive.close()
+        self._renewal.close()
         self._processor.reporter.summarize(immediately=True)
         with self._closing:  # wait for a release in another thread
             self._closed = True
@@ -220,7 +245,8 @@ class Worker:
                     self._leave_groups()
             except (TransportError, DatabaseUnavailable) as error:
                 _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
-        self._fetcher.close()
+        if self._lanes:
+            self._lanes.leave()
         self._lifespan.release()
         self._processor.close()
         self._transport.close()
@@ -231,18 +257,21 @@ class Worker:
     def _leave_groups(self) -> None:
         """Acknowledge finished deliveries, release the rest, and leave the consumer groups."""
         with suppress(DatabaseUnavailable, StaleConsumer):  # without a checkpoint, they are released instead
-            self._held.acknowledge()
-        self._held.release_all()
+            self._deliveries.acknowledge()
+        self._release(*State)
         self._checkpointer.leave()
-        if self._subscription.opened:
-            self._subscription.remove_workers([self._name])
+        self._subscription.remove_workers([self._name])
+
+    def _release(self, *states: State) -> None:
+        self._fetcher.wait_for_prefetch()
+        self._deliveries.release(*states)
 
     def _failed(self, error: BaseException) -> None:
         self.started.set()
         self._state.heartbeat.record_failure(outage_reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
-        self._subscription.usable = None
-        self._fetcher.limits.timer.trigger()
+        self._subscription.invalidate()
+        self._limits.check_within(0)
 
     def run_once(self) -> Counter[Outcome]:
         """Process one group of deliveries and return the counts by outcome.
@@ -269,12 +298,12 @@ class Worker:
         except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
             self._runner.suspend(error)
             self._redis_unavailable = isinstance(error, TransportUnavailable)
-            self._checkpointer.timer.trigger()  # either server may come back with an earlier state
+            self._next_verification.trigger()  # either server may come back with an earlier state
             if isinstance(error, StaleConsumer):
-                self._held.release_all()
+                self._release(*State)
             raise
         finally:
-            if not self._held.fetched:
+            if not self._deliveries.has(FETCHED, RUNNING):
                 self._suspect_lock.release()
 
     def _iterate(self) -> Counter[Outcome]:
@@ -282,14 +311,12 @@ class Worker:
         self._reclaim_jobs()
         if self._stopping.is_set():
             return Counter()
-        self._maintenance.run_due()
-        self._processor.check_database()
-        self.started.set()
-        # With concurrency, a running delivery may have committed on a server that has since been replaced.
-        self._checkpointer.run_due(has_unacknowledged=bool(self._held.unacknowledged or self._held.running))
-        self._crash_recovery.run_due()
-        self._held.acknowledge()
+        self._scheduler.run_due()
         return self._runner.step()
+
+    def _verify_checkpoints(self) -> None:
+        # With concurrency, a running delivery may have committed on a server that has since been replaced.
+        self._checkpointer.verify(has_unacknowledged=self._deliveries.has(FINISHED, RUNNING))
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.
@@ -302,16 +329,12 @@ class Worker:
             _log.debug("could not reclaim abandoned jobs: %s", error)
             self._redis_unavailable = self._stopping.is_set() and isinstance(error, TransportUnavailable)
 
-
-def _update_heartbeat(state: WorkerState, subscription: Subscription) -> None:
-    """Update the heartbeat after an iteration, reporting any unreadable streams."""
-    unreadable = subscription.unreadable
-    if unreadable or subscription.cannot_reclaim:
-        reason = f"cannot read {', '.join(unreadable)}" if unreadable else "Redis refuses to reclaim deliveries"
-        state.heartbeat.record_progress()
-        state.heartbeat.record_failure(reason)
-    else:
-        state.heartbeat.record_success()
+    def _update_heartbeat(self) -> None:
+        if problem := self._subscription.problem:
+            self._state.heartbeat.record_progress()
+            self._state.heartbeat.record_failure(problem)
+        else:
+            self._state.heartbeat.record_success()
 
 
 def _is_retryable(error: BaseException) -> bool:

@@ -5,29 +5,27 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator
 
 import psycopg
 import sqlalchemy
 
-from consumer.ledger import Ledger
+from consumer.ledger import Connection
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
-from consumer.worker.gaps import register_new_topics
+from consumer.worker.gaps import GapTracker, register_new_topics
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
-from outbox.scheduler import Scheduler, Timer
 from outbox.text.formatting import one_line
 from outbox.transport import replay_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 
-
-_PARTITION_SECONDS = 60.0
+#: Interval of each task.
+INTERVAL_SECONDS = 60.0
 #: Ledger rows deleted per cleanup. It runs once a minute, or every _PURGE_SECONDS while rows remain.
 _PURGE_ROWS = 5000
 _PURGE_SECONDS = 2.0
@@ -36,51 +34,32 @@ _PURGE_DEAD_LETTERS = 500
 _REPLAY_KEEP_SECONDS = 60.0
 #: Extra ledger retention before the oldest redeliverable event, to allow for clock skew.
 MARGIN_SECONDS = DAY_SECONDS
-#: Interval for removing abandoned worker names from the group.
-_STREAM_CLEANUP_SECONDS = 60.0
 
 
 class Maintenance:
-    """Runs a worker's periodic checks and cleanup between groups of deliveries."""
+    """A worker's periodic checks and cleanup."""
 
-    def __init__(self, context: WorkerContext, engine: sqlalchemy.Engine, subscription: Subscription) -> None:
-        self._context = context
-        self._consumer = context.consumer
-        self._settings = context.settings
-        self._transport = context.transport
-        self._state = context.state
-        self._engine = engine
-        self._subscription = subscription
-        self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
+    def __init__(self, context: WorkerContext, subscription: Subscription, gaps: GapTracker) -> None:
+        self._context, self._consumer, self._settings = context, context.consumer, context.settings
+        self._transport, self._engine, self._ledger = context.transport, context.gateway.engine, context.gateway.ledger
+        self._subscription, self._gaps = subscription, gaps
         self._pooling_checked = False
-        due_at = context.state.maintenance_due
-        self._scheduler = scheduler = Scheduler()
-        self._partitions_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_partitions, Timer(due_at))
-        scheduler.every(0, subscription.refresh)  # validates the settings before anything is purged
-        # Due at every start, because it registers the topics, which a predecessor may not have reached.
-        self._retention_timer = scheduler.every(_PARTITION_SECONDS, self._maintain_retention)
-        self._stream_cleanup_timer = scheduler.every(_STREAM_CLEANUP_SECONDS, self._maintain_streams, Timer(due_at))
 
-    def run_due(self) -> None:
-        """Run the tasks that are due."""
-        self._scheduler.run_due()
+    def maintain_partitions(self) -> None:
+        """Check the tables, and create the next ledger partitions."""
+        with self._new_connection() as raw:
+            self._check_ledger(raw)
+        self._context.state.maintenance_due = time.monotonic() + INTERVAL_SECONDS
 
-    def _maintain_partitions(self) -> None:
-        self._with_connection(self._check_ledger)
-        self._retention_timer.trigger()
-        self._state.maintenance_due = time.monotonic() + _PARTITION_SECONDS
-
-    def _maintain_retention(self) -> float:
-        more = self._apply_retention()
-        return _PURGE_SECONDS if more else self._partitions_timer.due_at - time.monotonic()
-
-    def _maintain_streams(self) -> None:
-        self._stream_cleanup_timer.reset(_STREAM_CLEANUP_SECONDS)  # a failed cleanup also waits for the next interval
+    def clean_streams(self) -> None:
+        """Remove abandoned worker names, and trim this consumer's replay streams, which no relay trims."""
         self._subscription.remove_workers()
-        if not self._consumer.has_queues:
-            self._trim_replay_streams()
+        for topic in () if self._consumer.has_queues else self._consumer.topics:
+            with contextlib.suppress(TransportError):
+                self._transport.inspect(replay_stream(topic, self._consumer.name), keep_seconds=_REPLAY_KEEP_SECONDS)
 
-    def _with_connection(self, work: Callable[[psycopg.Connection[Any]], None]) -> None:
+    @contextlib.contextmanager
+    def _new_connection(self) -> Iterator[Connection]:
         try:
             with poolers.refusing_statement_pooling(), self._engine.connect() as connection:
                 driver_connection(connection)
@@ -88,11 +67,11 @@ class Maintenance:
                 connection = connection.execution_options(isolation_level="AUTOCOMMIT")
                 raw = connection.connection.driver_connection
                 assert isinstance(raw, psycopg.Connection)
-                work(raw)
+                yield raw
         except (psycopg.OperationalError, sqlalchemy.exc.OperationalError, sqlalchemy.exc.TimeoutError) as error:
             raise DatabaseUnavailable(f"PostgreSQL: {brief(error)}") from error
 
-    def _check_ledger(self, raw: psycopg.Connection[Any]) -> None:
+    def _check_ledger(self, raw: Connection) -> None:
         settings = self._settings
         if not self._pooling_checked:
             self._check_prepared(raw)
@@ -106,7 +85,7 @@ class Maintenance:
                 extra={"action": "partitions_denied"},
             )
 
-    def _check_prepared(self, raw: psycopg.Connection[Any]) -> None:
+    def _check_prepared(self, raw: Connection) -> None:
         """Check that the engine's prepared statements are private to it.
 
         Raises:
@@ -120,8 +99,8 @@ class Maintenance:
             )
         self._pooling_checked = True
 
-    def _apply_retention(self) -> bool:
-        """Record this consumer's retention requirements and purge expired rows. Return whether more may remain.
+    def apply_retention(self) -> float | None:
+        """Record this consumer's retention requirements and purge expired rows. Return a delay if more may remain.
 
         Nothing is purged unless a stream reports the oldest event that its outbox can republish.
 
@@ -130,21 +109,15 @@ class Maintenance:
         """
         lanes = {topic: self._subscription.oldest_lane(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in lanes.items()}
-        more = False
-
-        def work(raw: psycopg.Connection[Any]) -> None:
-            nonlocal more
-            register_new_topics(self._context, self._ledger, raw)
+        with self._new_connection() as raw:
+            register_new_topics(self._context, raw)
             new = self._ledger.retention.register(raw, self._settings.ledger_retention_days * DAY_SECONDS, oldest)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:
-                self._subscription.gaps_timer.trigger()
-            if any(since is not None for since, _ in oldest.values()):
-                more = self._purge(raw)
-
-        self._with_connection(work)
-        return more
+                self._gaps.poll_soon()
+            has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)
+        return _PURGE_SECONDS if has_more else None
 
     def _log_new_topics(self, topics: Iterable[str]) -> None:
         """Log the starting point for new topics, since events that all other groups finished may have been trimmed."""
@@ -163,7 +136,7 @@ class Maintenance:
                     extra={"action": "topic_begun", "topic": topic, "events": events},
                 )
 
-    def _purge(self, raw: psycopg.Connection[Any]) -> bool:
+    def _purge(self, raw: Connection) -> bool:
         """Purge a bounded amount of data that no consumer in the schema needs. Return whether more may remain."""
         letters, days = 0, self._settings.dead_letter_retention_days
         try:
@@ -186,9 +159,3 @@ class Maintenance:
                 extra={"action": "dropped_old", "dead_letters": letters},
             )
         return rows >= _PURGE_ROWS or letters >= _PURGE_DEAD_LETTERS
-
-    def _trim_replay_streams(self) -> None:
-        """Trim this consumer's replay streams, which are its own responsibility."""
-        for topic in self._consumer.topics:
-            with contextlib.suppress(TransportError):
-                self._transport.inspect(replay_stream(topic, self._consumer.name), keep_seconds=_REPLAY_KEEP_SECONDS)

@@ -7,10 +7,10 @@ import logging
 import psycopg
 
 from consumer.ledger.pauses import Pause, Pauses
-from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
 from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import Timer
+from outbox.telemetry.repeats import Throttle
 
 _log = logging.getLogger("consumer.worker")
 
@@ -25,11 +25,10 @@ class PausePoller:
         pause: The result of the last poll.
     """
 
-    def __init__(self, context: WorkerContext, processor: Processor) -> None:
-        self._name, self._heartbeat, self._processor = context.consumer.name, context.state.heartbeat, processor
+    def __init__(self, context: WorkerContext) -> None:
+        self._name, self._heartbeat, self._gateway = context.consumer.name, context.state.heartbeat, context.gateway
         self._pauses = Pauses(self._name, context.settings.schema_name)
-        self._timer = Timer()
-        self._denial_logged = False
+        self._timer, self._denial_log = Timer(), Throttle()
         self.pause: Pause | None = None
 
     def poll(self) -> bool:
@@ -41,7 +40,7 @@ class PausePoller:
         if not self._timer.is_due():
             return False
         try:
-            pause = self._processor.query(self._pauses.current)
+            pause = self._gateway.query(self._pauses.current)
         except DatabaseUnavailable as error:
             if not isinstance(error.__cause__, psycopg.errors.InsufficientPrivilege):
                 raise
@@ -58,8 +57,7 @@ class PausePoller:
 
     def _denied(self) -> None:
         self._timer.reset(_DENIED_SECONDS)
-        if not self._denial_logged:
-            self._denial_logged = True
+        if self._denial_log.allows():
             _log.warning(
                 "consumer %s may not read consumer_pauses, so `consumer pause` and `resume` have no effect on it. "
                 "Apply the output of `consumer roles` again",

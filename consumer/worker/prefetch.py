@@ -6,15 +6,16 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from consumer.worker.deliveries import PREFETCHED, Deliveries
 from outbox.transport import Delivery
 
 
 class Prefetcher:
-    """Runs one read at a time in a short-lived thread. Prefetched deliveries are pending for this process."""
+    """Runs one read at a time in a short-lived thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, deliveries: Deliveries) -> None:
+        self._deliveries = deliveries
         self._thread: threading.Thread | None = None
-        self._found: Sequence[Delivery] = ()
         self._error: Exception | None = None
 
     def begin(self, read: Callable[[], Sequence[Delivery]]) -> None:
@@ -27,29 +28,23 @@ class Prefetcher:
 
     def _run(self, read: Callable[[], Sequence[Delivery]]) -> None:
         try:
-            self._found = read()
+            self._deliveries.add(read(), PREFETCHED)
         except Exception as error:
             self._error = error
 
-    @property
-    def held(self) -> Sequence[Delivery]:
-        """The deliveries prefetched so far."""
-        return self._found
-
-    def wait(self) -> Sequence[Delivery]:
-        """Wait for the read and return its deliveries. Only `take` raises a read error."""
+    def wait(self) -> None:
+        """Wait for the read. Thread-safe."""
         if thread := self._thread:  # another thread may take it meanwhile
             thread.join()
-        return self._found
 
     def take(self) -> list[Delivery]:
-        """Wait for the read and transfer its deliveries to the caller.
+        """Wait for the read, and return its deliveries as if they had just been received.
 
         Raises:
             TransportError: The read failed.
         """
-        found, error = list(self.wait()), self._error
-        self._thread, self._found, self._error = None, (), None
+        self.wait()
+        self._thread, error, self._error = None, self._error, None
         if error:
             raise error
-        return found
+        return self._deliveries.forget(self._deliveries.of(PREFETCHED))

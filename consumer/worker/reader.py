@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
+from functools import partial
 from operator import attrgetter
 
 from consumer.worker.batch_size import GROUP_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.held import HeldDeliveries
+from consumer.worker.prefetch import Prefetcher
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, decode_ahead
 from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = logging.getLogger("consumer.worker")
-
 
 #: Prefetch only while processing a group larger than this.
 _PREFETCH_ABOVE = 100
@@ -30,29 +30,23 @@ class DeliveryReader:
     """Reads in pages, and prefetches while there is a backlog."""
 
     def __init__(
-        self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, held: HeldDeliveries
+        self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, prefetcher: Prefetcher
     ) -> None:
-        self._consumer = context.consumer
-        self._transport = context.transport
-        self._name = context.name
-        self._stopping = context.stopping
-        self._subscription = subscription
-        self._sizer = sizer
-        self._held = held
+        self._consumer, self._transport, self._name = context.consumer, context.transport, context.name
+        self._stopping, self._subscription = context.stopping, subscription
+        self._sizer, self._prefetcher = sizer, prefetcher
         self._has_backlog = False  # the last read returned the full count
         self._failed_reads = 0
-        self._next_stream = 0  # rotates, so that stopping at READ_BYTES starves no stream
+        self._next_stream = self._next_queue = 0  # they rotate, so that a read that stops early starves none
 
-    def read(self, wait: float) -> list[Delivery]:
+    def read(self, streams: list[str], wait: float) -> list[Delivery]:
         """Return prefetched or new deliveries, blocking for at most `wait` seconds.
 
         Raises:
             TransportError: Redis is unavailable, or reads keep failing although the groups were recreated.
         """
-        if self._subscription.usable is None:
-            return []
         try:
-            found = self._held.prefetcher.take() or self._read_from(self._subscription.readable, wait)
+            found = self._prefetcher.take() or self._read_from(streams, wait)
             self._has_backlog = len(found) >= self._sizer.count
             self._failed_reads = 0
             return found
@@ -69,17 +63,11 @@ class DeliveryReader:
             self._subscription.open()
             return []
 
-    def prefetch(self, batch: int, rest: int) -> None:
+    def prefetch(self, streams: list[str], running: int, waiting: int) -> None:
         """Prefetch if there is a backlog and processing is fast enough that the deliveries will not wait long."""
-        if (
-            self._has_backlog
-            and not rest
-            and batch > _PREFETCH_ABOVE
-            and self._subscription.readable
-            and not self._consumer.has_queues
-        ):
-            streams, count = list(self._subscription.readable), self._sizer.count
-            self._held.prefetcher.begin(lambda: self._read_pages(streams, count, 0))
+        is_fast = running > _PREFETCH_ABOVE and not waiting
+        if self._has_backlog and is_fast and streams and not self._consumer.has_queues:
+            self._prefetcher.begin(partial(self._read_pages, streams, self._sizer.count, 0))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
         """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
@@ -89,8 +77,8 @@ class DeliveryReader:
         read, name = self._transport.read, self._consumer.name
         if self._consumer.has_queues and self._sizer.count < len(streams):
             for _ in streams:
-                streams.append(streams.pop(0))
-                if found := read(name, self._name, streams[-1:], self._sizer.count, 0):
+                queue, self._next_queue = streams[self._next_queue % len(streams)], self._next_queue + 1
+                if found := read(name, self._name, [queue], self._sizer.count, 0):
                     return found
         return self._read_pages(streams, self._sizer.count, wait)
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import time
 import uuid
 
-from consumer.ledger import KEY_BLOCKED, LeasedRetry, Ledger
-from consumer.processing.processor import Processor
+from consumer.ledger import KEY_BLOCKED, LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
 
-#: Interval for waking parked events that now have a handler.
-_WAKE_SECONDS = 5.0
+#: Interval for waking parked events that now have a handler, and how many are woken at a time.
+_WAKE_SECONDS, _WAKE_LIMIT = 5.0, 1000
 #: Minimum interval between suspected poison messages while there is other work: each may cost a restart.
 _SUSPECTS_SECONDS = 5.0
 #: Poll interval for due retries while there is other work.
@@ -29,14 +28,14 @@ _UNUSED_SWEEP_SECONDS = 60.0
 class RetryPoller:
     """Leases due events, including suspected poison messages if `suspects` is set."""
 
-    def __init__(self, context: WorkerContext, processor: Processor, sizer: BatchSizer, suspects: bool) -> None:
+    def __init__(self, context: WorkerContext, sizer: BatchSizer, suspects: bool) -> None:
         self._settings, self._state = context.settings, context.state
-        self._processor, self._sizer, self._lease_suspects = processor, sizer, suspects
+        self._gateway, self._sizer, self._lease_suspects = context.gateway, sizer, suspects
         self._suspect_lock = context.suspect_lock
         # Concurrent retries from several polls share a token, because a transaction or crash record names only one.
         self._token = uuid.uuid4() if context.settings.concurrency > 1 else None
-        self.timer, self.wake_timer = Timer(), Timer()
-        self._ledger = Ledger(context.consumer.name, context.settings.schema_name)
+        self._timer, self._wake_timer = Timer(), Timer()
+        self._consumer, self._ledger = context.consumer, context.gateway.ledger
         self._has_key_order = context.consumer.has_key_order
         self._sweep_timer = Timer()
         self._suspects_timer = Timer(time.monotonic() + _SUSPECTS_SECONDS)
@@ -44,22 +43,31 @@ class RetryPoller:
         longest = context.consumer.longest_timeout_seconds
         self._lease_seconds = context.settings.claim_seconds + (2 * longest + 10 if longest else 0)
 
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next poll."""
+        return min(self._timer.due_at, self._wake_timer.due_at)
+
+    def postpone(self) -> None:
+        self._timer.reset(self._settings.check_seconds)
+
     def poll_soon(self, idle: bool) -> float:
         """Bring the next poll forward, and return its maximum delay in seconds."""
         delay = 0.0 if idle else _LEASE_SECONDS
-        self.timer.trigger(delay)
+        self._timer.trigger(delay)
         return delay
 
     def lease(self, idle: bool, next_scan: float) -> list[Delivery]:
         """Lease due events. `next_scan` is the monotonic time of the next reclaim scan."""
-        if self.wake_timer.is_due():
-            self.wake_timer.reset(_WAKE_SECONDS)
-            self._processor.wake()
-        if not self.timer.is_due():
+        if self._wake_timer.is_due():
+            self._wake_timer.reset(_WAKE_SECONDS)
+            types = None if self._consumer.has_catch_all else self._consumer.types
+            self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT)
+        if not self._timer.is_due():
             return []
         has_swept = self._sweep()
         suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
-        found, seconds = self._processor.due(self._lease_seconds, self._sizer.count, suspects, self._token)
+        found, seconds = self._gateway.lease(self._lease_seconds, self._sizer.count, suspects, self._token)
         if suspects and not (found and found[0].starts > 1):
             self._suspect_lock.release()
         if found:
@@ -71,13 +79,13 @@ class RetryPoller:
             later = next_scan if now < next_scan <= now + interval else now + interval  # share one wake-up
             if idle and seconds is not None and seconds < 0:  # an overdue row is locked, as by a slow retry: back off
                 seconds = min(-seconds, _LEASE_SECONDS)
-            self.timer.due_at = later if seconds is None else min(later, now + max(seconds, 0.0))
+            self._timer.due_at = later if seconds is None else min(later, now + max(seconds, 0.0))
             if self._has_key_order and not has_swept:
-                self.timer.due_at = min(self.timer.due_at, self._sweep_timer.due_at)
+                self._timer.due_at = min(self._timer.due_at, self._sweep_timer.due_at)
         elif successors := self._read_ahead(found):  # the timer stays due, so that the backlog drains
             return [*found, *successors]
         elif not idle and len(found) < self._sizer.count:  # let due events accumulate
-            self.timer.reset(min(self._settings.check_seconds, _LEASE_SECONDS))
+            self._timer.reset(min(self._settings.check_seconds, _LEASE_SECONDS))
         return list(found)
 
     def _sweep(self) -> bool:
@@ -85,7 +93,7 @@ class RetryPoller:
         if not self._sweep_timer.is_due():
             return False
         started = time.monotonic()
-        any_blocked = self._processor.query(self._ledger.key_backlog.sweep)
+        any_blocked = self._gateway.query(self._ledger.key_backlog.sweep)
         # Without Order.KEY handlers, only another release of the consumer can have blocked a key.
         is_needed = self._has_key_order or any_blocked
         self._sweep_timer.reset(
@@ -101,4 +109,4 @@ class RetryPoller:
         may_have_successors = self._has_key_order or any(row.reason == KEY_BLOCKED for row in found)
         if not (per_key and may_have_successors) or found[0].starts > 1:
             return []
-        return self._processor.query(self._ledger.key_backlog.read_ahead, found, per_key)
+        return self._gateway.query(self._ledger.key_backlog.read_ahead, found, per_key)

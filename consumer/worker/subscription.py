@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 import math
-import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
 from outbox.scheduler import Timer
-from outbox.transport import StreamInfo, replay_stream, streams_of
+from outbox.telemetry import Claimed
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import Claim, StreamInfo, Transport, is_queue, replay_stream, streams_of
+from outbox.transport.redis.replies import is_refusal
 
-_log = logging.getLogger("consumer.worker")
-
+_log, _claims_log = logging.getLogger("consumer.worker"), logging.getLogger("consumer.claims")
 
 DAY_SECONDS = 86_400
 _LANES_SECONDS = 10.0
@@ -23,12 +25,25 @@ _REMIND_SECONDS = 60.0
 _ABANDONED_SECONDS = 3600.0
 
 
+def published_lanes(transport: Transport, topic: str) -> Iterator[StreamInfo]:
+    """Yield the metadata in which a relay has stated the topic's lane count. `consumer doctor` also checks it."""
+    for stream in [topic] if is_queue(topic) else [topic, f"{topic}:0"]:  # every lane count uses one of these
+        with suppress(StreamUnusable):
+            info = transport.info(stream)
+            if info.lanes is not None and stream in streams_of(topic, info.lanes):
+                yield info
+
+
+def retention_days_needed(info: StreamInfo) -> int:
+    """Return the ledger retention that covers an event's time in the outbox plus its time in the stream."""
+    return math.ceil((info.remember_seconds or 0) / DAY_SECONDS)
+
+
 class Subscription:
     """A worker's streams and its membership of their consumer groups."""
 
     def __init__(self, context: WorkerContext) -> None:
-        self._consumer = context.consumer
-        self._settings = context.settings
+        self._context, self._consumer, self._settings = context, context.consumer, context.settings
         self._transport = context.transport
         consumer, settings = context.consumer, context.settings
         self.streams = [
@@ -36,63 +51,87 @@ class Subscription:
         ]
         if not consumer.has_queues:
             self.streams += [replay_stream(topic, consumer.name) for topic in consumer.topics]
-        self.usable: list[str] | None = None  # None until the consumer groups are (re)opened
-        self.opened = False  # this worker's name may be registered in the groups
-        self.unreadable: dict[str, float] = {}  # unreadable streams, with the time of the next warning
-        self.cannot_reclaim = False
-        self.held_back: set[str] = set()  # streams whose older events are being backfilled first
-        self.selected: set[str] | None = None  # with Order.KEY, the only streams that this worker may read now
-        self.gaps_timer = Timer()  # trigger it after opening a gap
+        self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
+        self._was_opened = False  # this worker's name may be registered in the groups
+        self._unreadable: list[str] = []
+        self._unreadable_log = Throttle(_REMIND_SECONDS)
+        self._refused: set[str] = set()  # streams in which the server refuses to reclaim deliveries
         self._lanes_timer = Timer()
 
     @property
-    def readable(self) -> list[str]:
-        """The available streams that this worker may read now."""
-        return self.available if self.selected is None else [name for name in self.available if name in self.selected]
+    def is_open(self) -> bool:
+        return self._usable is not None
 
     @property
-    def available(self) -> list[str]:
-        """The usable streams that are not held back. Without any held back, this is the list `usable` itself."""
-        usable = self.usable or []
-        return ([stream for stream in usable if stream not in self.held_back] or usable) if self.held_back else usable
+    def usable(self) -> list[str]:
+        """The streams that can be read."""
+        return self._usable or []
+
+    @property
+    def problem(self) -> str | None:
+        """What keeps the worker from being ready, if anything."""
+        if self._unreadable:
+            return f"cannot read {', '.join(self._unreadable)}"
+        return "Redis refuses to reclaim deliveries" if self._refused else None
+
+    def invalidate(self) -> None:
+        """Make the next `refresh` open the groups again."""
+        self._usable = None
 
     def refresh(self) -> None:
         """Open the groups if necessary; otherwise check the lane counts when due."""
-        if self.usable is None:
+        if self._usable is None:
             self.open()
         elif self._lanes_timer.is_due():
             self._check_lanes()
 
+    def retry_unreadable(self) -> None:
+        if self._unreadable:
+            self.open()
+
     def open(self) -> None:
         """Create missing consumer groups, find the usable streams, and check the lane counts."""
         unusable = self._transport.open(self._consumer.name, self.streams)
-        self.opened = True
-        previous, now = self.unreadable, time.monotonic()
-        self.unreadable = {stream: previous.get(stream, 0.0) for stream in unusable}
+        self._was_opened, self._unreadable = True, list(unusable)
+        self._unreadable_log.retain(unusable)
         for stream, error in unusable.items():
-            if now >= self.unreadable[stream]:
-                self.unreadable[stream] = now + _REMIND_SECONDS
+            if self._unreadable_log.allows(stream):
                 _log.warning(
                     "stream %s cannot be read: %s; it is retried while the other streams continue",
                     stream,
                     error,
                     extra={"action": "stream_failed", "stream": stream},
                 )
-        self.usable = [stream for stream in self.streams if stream not in unusable]
-        if not self.usable:
-            self.usable = None
+        self._usable = [stream for stream in self.streams if stream not in unusable] or None
+        if self._usable is None:
             raise next(iter(unusable.values()))
         self._check_lanes()
 
-    def record_reclaim(self, refusal: TransportError | None) -> None:
-        """Record whether the server refuses to reclaim deliveries, and log when it starts to."""
-        if refusal and not self.cannot_reclaim:
-            _log.warning(
-                "cannot reclaim abandoned deliveries: %s; run `consumer doctor`",
-                refusal,
-                extra={"action": "reclaim_refused"},
+    def claim(self, stream: str, idle_seconds: float, count: int, cursor: str | None) -> Claim | None:
+        """Claim and report a page of pending entries. Return None if the stream is unusable; a read handles that."""
+        group = self._consumer.name
+        try:
+            claim = self._transport.claim(group, self._context.name, stream, idle_seconds, count, cursor)
+        except (GroupLost, StreamUnusable) as error:
+            if is_refusal(error) and not self._refused:
+                text = "cannot reclaim abandoned deliveries: %s; run `consumer doctor`"
+                _log.warning(text, error, extra={"action": "reclaim_refused"})
+            self._refused = self._refused | {stream} if is_refusal(error) else self._refused - {stream}
+            return None
+        self._refused.discard(stream)
+        if claim.missing:
+            _claims_log.error(
+                "%d entries of stream %s were deleted while pending for %s, the first is %s: stop the external "
+                "client that trims or deletes unacknowledged entries",
+                len(claim.missing),
+                stream,
+                group,
+                claim.missing[0],
+                extra={"action": "pending_deleted", "stream": stream, "missing": len(claim.missing)},
             )
-        self.cannot_reclaim = refusal is not None
+        if claim.deliveries or claim.missing:
+            self._context.observe(Claimed(group, len(claim.deliveries), len(claim.missing)))
+        return claim
 
     def _check_lanes(self) -> None:
         """Check each topic's lane count against the relay's. Runs periodically, since the relay may start later.
@@ -103,38 +142,27 @@ class Subscription:
         self._lanes_timer.reset(_LANES_SECONDS)
         for topic in self._consumer.topics:
             ours = self._settings.lanes.get(topic, 1)
-            for stream in {topic} if self._consumer.has_queues else {topic, f"{topic}:0"}:
-                try:
-                    info = self._transport.info(stream)
-                except StreamUnusable:
-                    continue
-                relay_lanes = info.lanes
+            for info in published_lanes(self._transport, topic):
                 self._check_retention(info)
-                if relay_lanes is not None and relay_lanes != ours and stream in streams_of(topic, relay_lanes):
+                if info.lanes != ours:
                     raise SettingsError(
-                        f"OUTBOX_LANES: the relay spreads topic {topic} over {relay_lanes} lanes, "
-                        f"this consumer reads {ours}; "
-                        "set the same for both"
+                        f"OUTBOX_LANES: the relay spreads topic {topic} over {info.lanes} lanes, "
+                        f"this consumer reads {ours}; set the same for both"
                     )
 
     def _check_retention(self, info: StreamInfo) -> None:
-        """Check that ledger retention covers an event's time in the outbox plus its time in the stream.
-
-        Raises:
-            SettingsError: The retention is too short.
-        """
-        needed = info.remember_seconds
-        if needed is not None and self._settings.ledger_retention_days * DAY_SECONDS < needed:
+        """Raise SettingsError if the ledger retention is too short."""
+        if self._settings.ledger_retention_days < (needed := retention_days_needed(info)):
             raise SettingsError(
                 f"CONSUMER_LEDGER_RETENTION_DAYS is {self._settings.ledger_retention_days}, but the relay's "
                 f"OUTBOX_RETENTION_SECONDS is {info.keep_seconds} and its OUTBOX_STREAM_KEEP_SECONDS "
                 f"{info.stays_seconds or 0}: a redelivered event could be applied twice. Ledger retention must exceed "
-                f"the first by a day and their sum by an hour; set at least {math.ceil(needed / DAY_SECONDS)} days"
+                f"the first by a day and their sum by an hour; set at least {needed} days"
             )
 
     def remove_workers(self, names: Sequence[str] = ()) -> None:
         """Remove `names` and abandoned worker names from the group, unless they have pending deliveries."""
-        for stream in self.streams:
+        for stream in self.streams if self._was_opened else ():
             try:
                 self._transport.forget_consumers(self._consumer.name, stream, _ABANDONED_SECONDS, names)
             except (GroupLost, StreamUnusable) as error:

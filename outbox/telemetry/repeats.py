@@ -1,12 +1,14 @@
 """Rate-limit repeated log messages, so that an outage cannot fill the disk.
 
-The first few are logged individually, followed by one count per minute.
+`Throttle` repeats a message about a lasting condition. `RepeatLimiter` logs the first few of many separate failures,
+followed by one count per minute.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container, Hashable
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,6 +20,26 @@ SECONDS: Final = 60.0
 #: Maximum distinct keys. Further keys share one counter.
 _MAX_KEYS: Final = 1000
 _OVERFLOW_KEY: Final = ("other", "various errors")
+
+
+class Throttle:
+    """Allows one message per condition in each period of `seconds`; by default, only one ever."""
+
+    def __init__(self, seconds: float = math.inf) -> None:
+        self._seconds = seconds
+        self._logged_at: dict[Hashable, float] = {}
+
+    def allows(self, condition: Hashable = None) -> bool:
+        """Return whether to log the condition now, and if so, start its next period."""
+        now = time.monotonic()
+        is_due = now - self._logged_at.get(condition, -math.inf) >= self._seconds
+        if is_due:
+            self._logged_at[condition] = now
+        return is_due
+
+    def retain(self, conditions: Container[Hashable]) -> None:
+        """Forget the other conditions, which have ended, so that their recurrence is logged at once."""
+        self._logged_at = {condition: at for condition, at in self._logged_at.items() if condition in conditions}
 
 
 @dataclass(slots=True)

@@ -138,7 +138,7 @@ def test_ordered_handlers_skip_stale_and_park_early_versions(shop: Shop) -> None
     ]
     assert shop.processor.process(batch) == [APPLIED, STALE, PARKED, DEAD]
     assert shop.processor.process([shop.event("customer.opened", {}, key="c1", version=1)]) == [APPLIED]
-    due, _ = shop.processor.due(60, 10)
+    due, _ = shop.processor.gateway.lease(60, 10)
     assert shop.processor.process(due) == [APPLIED]
     assert shop.all("SELECT * FROM customers") == [("w1", "Riyadh")]
     assert shop.all("SELECT what FROM history") == [("customer.opened",), ("customer.closed",)]

@@ -94,7 +94,7 @@ class Bank(ExitStack):
     def retry(self, processor: Processor) -> list[Outcome | None]:
         """Make every waiting event due, and process one lease."""
         self.connection.execute("UPDATE message_failures SET next_attempt_at = now()")
-        return processor.process(processor.due(60, 500)[0])
+        return processor.process(processor.gateway.lease(60, 500)[0])
 
     def rows(self, query: str) -> list[tuple[Any, ...]]:
         return self.connection.execute(query).fetchall()

@@ -110,14 +110,14 @@ def again(processor: Processor, database: Database) -> list[Outcome | None]:
     outcomes: list[Outcome | None] = []
     failed: set[int] = set()
     postponed: list[LeasedRetry] = []  # their new delay passed during this call
-    while leased := processor.due(60, 500)[0]:
+    while leased := processor.gateway.lease(60, 500)[0]:
         postponed += [row for row in leased if row.id in failed]
         if rows := [row for row in leased if row.id not in failed]:
             results = processor.process(rows)
             failed |= {row.id for row, outcome in zip(rows, results, strict=True) if outcome is RETRY}
             outcomes += results
     if postponed:
-        processor.release(postponed)
+        processor.gateway.release(postponed)
     return outcomes
 
 

@@ -2,7 +2,8 @@
 
 Invariants:
 
-* Of the items that share a key, only the earliest is ready or running.
+* Of the items that share a key, only the earliest is ready, and only one chunk is running.
+* New and leased items of a key do not wait for each other: the key's backlog in PostgreSQL orders them.
 * An item that is put back keeps its place, ahead of every item that arrived later.
 """
 
@@ -12,10 +13,11 @@ import heapq
 import itertools
 import time
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
-from consumer.processing.outcomes import Item
+from consumer.processing.key_order import set_aside
+from consumer.processing.outcomes import HELD, Item
 
 
 @dataclass(slots=True, order=True)
@@ -47,6 +49,7 @@ class Backlog:
         self.transactional: list[Entry] = []
         self.direct: list[Entry] = []
         self._successors: dict[Hashable, deque[Entry]] = {}  # has each key with a ready or running entry
+        self._locked: set[Hashable] = set()  # keys with a HELD item, until `remove_locked`
         self._numbers = itertools.count()
 
     @property
@@ -56,31 +59,46 @@ class Backlog:
 
     def add(self, item: Item, is_isolated: bool = False) -> None:
         # Versioned events are correct in any order, but in parallel they would block or park each other.
-        key = item.ordering_key or item.entity
+        key = (item.ordering_key, item.leased_retry is None) if item.ordering_key else item.entity
         entry = Entry(next(self._numbers), item, key, is_isolated, time.monotonic())
         if key in self._successors:
             self._successors[key].append(entry)
             return
         if key is not None:
             self._successors[key] = deque()
-        self.put_back(entry)
+        self._make_ready(entry)
 
-    def put_back(self, entry: Entry) -> None:
-        """Make a started entry ready again."""
-        heapq.heappush(self.direct if entry.item.needs_direct_call else self.transactional, entry)
+    def successors(self, entry: Entry) -> deque[Entry]:
+        """Return the entries that wait behind a started one. The caller may take the first ones, to run after it."""
+        return self._successors[entry.key]
 
-    def finish(self, entry: Entry) -> None:
-        """Make the next entry of a finished entry's key ready."""
-        if entry.key is None:
-            return
-        if successors := self._successors[entry.key]:
-            self.put_back(successors.popleft())
-        else:
-            del self._successors[entry.key]
+    def end(self, finished: Sequence[Entry], unfinished: Sequence[Entry]) -> None:
+        """End a chunk's entries: put the unfinished ones back, and make the next entry of each key ready."""
+        for entry in reversed(unfinished):
+            if entry.key is None:
+                self._make_ready(entry)
+            else:
+                self._successors[entry.key].appendleft(entry)
+        self._locked.update(entry.key for entry in finished if entry.item.outcome is HELD and entry.item.ordering_key)
+        for key in {entry.key for entry in finished if entry.item.blocks_key}:
+            set_aside(successor.item for successor in self._successors[key])
+        for key in {entry.key for entry in (*finished, *unfinished)} - self._locked - {None}:
+            if successors := self._successors[key]:
+                self._make_ready(successors.popleft())
+            else:
+                del self._successors[key]
 
-    def remove_key(self, entry: Entry) -> list[Entry]:
-        """Remove and return the entries that wait behind a started entry, which must have a key."""
-        return list(self._successors.pop(entry.key))
+    def remove_locked(self) -> list[Entry]:
+        """Remove and return the entries that wait behind a HELD item."""
+        keys, self._locked = self._locked, set()
+        return [entry for key in keys for entry in self._successors.pop(key)]
+
+    def set_aside_hot_keys(self, seconds: float) -> None:
+        """Set aside the waiting items of each `Order.KEY` key whose next item has waited for `seconds`."""
+        since = time.monotonic() - seconds
+        for successors in self._successors.values():
+            if successors and successors[0].added_at <= since and successors[0].item.ordering_key:
+                set_aside(successor.item for successor in successors)
 
     def clear(self) -> list[Entry]:
         """Remove and return all entries that have not started, in order. Running entries still block their keys."""
@@ -94,3 +112,6 @@ class Backlog:
         self.transactional.clear()
         self.direct.clear()
         return sorted(entries)
+
+    def _make_ready(self, entry: Entry) -> None:
+        heapq.heappush(self.direct if entry.item.needs_direct_call else self.transactional, entry)

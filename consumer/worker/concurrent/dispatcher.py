@@ -1,7 +1,6 @@
 """Keep the handler pool supplied with deliveries, and acknowledge those that it finishes.
 
-`HeldDeliveries.fetched` lists every delivery from its fetch until its outcome is durable, so claims are renewed and
-released as they are without concurrency. A worker fetches only what it can start soon, and leaves the rest to others.
+A worker fetches only what it can start soon, and leaves the rest to others.
 """
 
 from __future__ import annotations
@@ -15,12 +14,14 @@ from contextlib import suppress
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.processor import Processor
-from consumer.worker.batch_size import BatchSizer
+from consumer.worker.batch_size import RELEASE_SECONDS, BatchSizer
 from consumer.worker.concurrent.pool import HandlerPool
 from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
 from consumer.worker.fetcher import Fetcher
-from consumer.worker.held import HeldDeliveries
+from consumer.worker.limits import FailureLimits
 from consumer.worker.progress import ProgressReporter
+from consumer.worker.renewal import Renewal
 from consumer.worker.settlement import Settlement
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.transport import Delivery
@@ -30,8 +31,8 @@ _log = logging.getLogger("consumer.worker")
 
 #: Deliveries are fetched ahead for this much of the pool's time.
 _PREFETCH_SECONDS = 0.1
-#: A delivery that has waited this long for a free handler is released to other workers.
-_RELEASE_SECONDS = 1.0
+#: While a handler is free and nothing more can be fetched, a key whose next event has waited this long is set aside.
+_HOT_KEY_SECONDS = 0.5
 #: Maximum blocking time of a read while handlers run, which delays their acknowledgement.
 _BUSY_READ_SECONDS = 0.02
 #: Maximum wait for a handler, so that the worker's timers and a stop request are noticed.
@@ -41,36 +42,40 @@ _ACCUMULATE_SECONDS = 0.01
 
 
 class Dispatcher:
-    """The counterpart of `GroupRunner` for a concurrency above 1."""
+    """The counterpart of `SerialRunner` for a concurrency above 1."""
 
     def __init__(
         self,
         context: WorkerContext,
         processor: Processor,
         sizer: BatchSizer,
-        held: HeldDeliveries,
+        deliveries: Deliveries,
         fetcher: Fetcher,
+        limits: FailureLimits,
         progress: ProgressReporter,
+        renewal: Renewal,
     ) -> None:
         self._consumer, self._settings, self._stopping = context.consumer, context.settings, context.stopping
-        self._processor, self._sizer, self._held, self._fetcher = processor, sizer, held, fetcher
-        self._progress = progress
+        self._processor, self._sizer, self._deliveries, self._fetcher = processor, sizer, deliveries, fetcher
+        self._limits, self._progress, self._renewal = limits, progress, renewal
         self._lanes = sum(self._settings.lanes.get(topic, 1) for topic in self._consumer.topics)
-        self._settlement = Settlement(context, processor, held, fetcher, progress)
+        self._settlement = Settlement(deliveries, fetcher, progress)
         self._concurrency = self._settings.concurrency
-        self._connections = self._settings.handler_connections
-        self._pool = HandlerPool(processor, progress, self._concurrency, self._connections, self._settings.batch_size)
+        self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
+        self._pool = HandlerPool(processor, progress, deliveries, self._settings)
+        self._last_read = 0  # number of deliveries
         self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
-        self._suspect: Delivery | None = None  # the suspected poison message among the held deliveries
+        self._suspect: Delivery | None = None  # the suspected poison message among the owned deliveries
         self._suspect_lock = context.suspect_lock
         self._settled_at = time.monotonic()
 
     def step(self) -> Counter[Outcome]:
         """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
         self._progress.report_concurrent_handlers()
+        self._pool.relieve()
         counts = self._settle()
-        if self._fetcher.limits.is_paused():
+        if self._limits.is_paused():
             self._pool.suspend()
             self._release_waiting()
             self._pool.wait(min(self._settings.block_seconds, _WAIT_SECONDS))
@@ -94,11 +99,9 @@ class Dispatcher:
             with suppress(DatabaseUnavailable):
                 self._record()
 
-    def stop_starting(self) -> list[Delivery]:
-        """Start no handler again, and return the deliveries that have started. Thread-safe."""
-        started = [*self._pool.suspend(permanently=True), *self._finished]
-        self._held.running = [item.delivery for item in started]
-        return self._held.running
+    def stop_starting(self) -> None:
+        """Start no handler again. Thread-safe."""
+        self._pool.suspend(permanently=True)
 
     def drain(self, seconds: float = math.inf) -> None:
         """Wait up to `seconds` for the running handlers, and record each outcome as soon as possible."""
@@ -131,54 +134,50 @@ class Dispatcher:
 
     def _fetch(self) -> bool:
         """Fetch one page if there is room. Return whether there is room for more."""
-        room = self._room()
-        if room <= 0:
-            self._fetcher.limits.reporter.refresh()  # a worker that stops reporting appears stalled
+        owned, load = self._deliveries.of(FETCHED, RUNNING), self._pool.load
+        if self._suspect or (owned and self._deliveries.has(SUSPECT)):  # a suspect starts only when it is alone
+            return False
+        slots, batch_size = self._slots, self._settings.batch_size
+        ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
+        room = min(slots + min(int(ahead), batch_size) - load, batch_size)
+        # Items that wait for their key are not part of the load, but they take memory.
+        is_large = len(owned) > slots and bytes_of(owned) >= READ_BYTES
+        space = 0 if is_large else slots + 2 * batch_size - len(owned)
+        if self._consumer.has_key_order and load < slots:  # look further ahead, for other keys
+            room = min(max(room, 2 * self._last_read), batch_size)
+            if space < room:
+                self._pool.set_aside_hot_keys(_HOT_KEY_SECONDS)
+        if (room := min(room, space)) <= 0:
             return False
         self._sizer.count = math.ceil(room / self._lanes)
-        found = self._fetcher.fetch(_BUSY_READ_SECONDS if self._held.fetched else math.inf)
-        self._held.fetched = [*self._held.fetched, *found]
+        found = self._fetcher.fetch(_BUSY_READ_SECONDS if owned else math.inf)
+        if not leased(found):
+            self._last_read = len(found)
         if found and self._suspect_lock.is_held:
             self._suspect = found[0]
         return len(found) < room
 
-    def _room(self) -> int:
-        """Return how many more deliveries to fetch."""
-        fetched, slots = self._held.fetched, self._concurrency
-        if self._consumer.is_transactional:
-            slots = self._connections
-        ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
-        room = slots + min(int(ahead), self._settings.batch_size) - self._pool.load
-        if self._suspect or (fetched and self._held.suspects):  # a suspect starts only when nothing else is held
-            return 0
-        # Items that wait for their key are not part of the load, but they take memory.
-        if len(fetched) > slots and bytes_of(fetched) >= READ_BYTES:
-            return 0
-        return min(room, self._settings.batch_size, slots + 2 * self._settings.batch_size - len(fetched))
-
     def _submit(self) -> None:
-        """Make the pool's backlog match the held deliveries, which other parts of the worker also change."""
-        held = {id(delivery): delivery for delivery in self._held.fetched}
-        if id(self._suspect) not in held:
+        """Make the pool's backlog match the owned deliveries, which may have been blocked or released."""
+        owned = {id(delivery): delivery for delivery in self._deliveries.of(FETCHED, RUNNING)}
+        if id(self._suspect) not in owned:
             self._suspect = None
             self._suspect_lock.release()
-        if self._items.keys() - held.keys():
-            for item in self._pool.withdraw(lambda item: id(item.delivery) not in held):
-                del self._items[id(item.delivery)]
-        items = [self._processor.decode(delivery) for number, delivery in held.items() if number not in self._items]
+        if self._items.keys() - owned.keys():
+            self._forget(self._pool.withdraw(lambda item: id(item.delivery) not in owned))
+        items = [self._processor.decode(delivery) for number, delivery in owned.items() if number not in self._items]
         if any(item.needs_direct_call for item in items):
             items = self._without_running_jobs(items)
             self._processor.skip_duplicates([item for item in items if item.needs_direct_call])
         self._items.update((id(item.delivery), item) for item in items)
         self._finished += [item for item in items if item.outcome]
         if not self._stopping.is_set():
-            self._held.running = self._held.fetched
-            if self._held.fetched:
-                self._held.keep()
+            if owned:
+                self._renewal.start()
             self._pool.submit((item for item in items if not item.outcome), self._suspect)
 
     def _without_running_jobs(self, items: list[Item]) -> list[Item]:
-        """Defer a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""
+        """Delay a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""
         running: set[uuid.UUID] = {item.event.id for item in self._items.values() if item.event}
         admitted = []
         for item in items:
@@ -192,7 +191,7 @@ class Dispatcher:
     def _release_surplus(self) -> None:
         """Release the items that slow handlers have kept waiting."""
         is_surplus = self._pool.ready >= self._lanes  # a read may return one delivery per lane, whatever the room
-        if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= _RELEASE_SECONDS:
+        if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= RELEASE_SECONDS:
             self._pool.item_seconds = math.inf  # fetch nothing ahead until it is measured again
             self._release_waiting(keep=self._suspect)
 
@@ -210,7 +209,8 @@ class Dispatcher:
 
         if items := self._pool.withdraw(is_releasable):
             self._forget(items)
-            self._held.release([item.delivery for item in items])
+            withdrawn = {id(item.delivery) for item in items}
+            self._deliveries.release(FETCHED, only=lambda each: id(each) in withdrawn)
 
     def _record(self) -> None:
         """Collect the finished items, and store the outcomes of those that ran without a transaction."""
@@ -233,8 +233,5 @@ class Dispatcher:
         return counts
 
     def _forget(self, items: list[Item]) -> None:
-        gone = {id(item.delivery) for item in items}
-        for number in gone:
-            del self._items[number]
-        self._held.running = [delivery for delivery in self._held.running if id(delivery) not in gone]
-        self._held.fetched = [delivery for delivery in self._held.fetched if id(delivery) not in gone]
+        for item in items:
+            del self._items[id(item.delivery)]

@@ -1,8 +1,8 @@
 """Start the backlog's items within the limits on concurrency and connections, and collect their results.
 
 Whichever thread finishes an item starts the next one, so handlers do not wait while the reader waits for a server.
-Transactional items run in *chunks*: consecutive items that share a connection and a disk flush. A chunk is short, and
-its unstarted items return to the backlog if its handlers turn out to be slow.
+Transactional items run in *chunks*: consecutive items that share a connection and a disk flush. A chunk is short. If
+one of its handlers turns out to be slow, the other items leave it.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ import heapq
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
 from consumer.processing.event_loop import handler_loop
-from consumer.processing.outcomes import HELD, Item
+from consumer.processing.outcomes import HELD, SET_ASIDE, Item
 from consumer.processing.processor import Processor
+from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import GROUP_BYTES
 from consumer.worker.concurrent.backlog import Backlog, Entry
 from consumer.worker.concurrent.threads import HandlerThreads
+from consumer.worker.deliveries import Deliveries
 from consumer.worker.progress import ProgressReporter
 from outbox.transport import Delivery
 from outbox.transport.types import bytes_of
@@ -45,10 +48,11 @@ class HandlerPool:
     """
 
     def __init__(
-        self, processor: Processor, progress: ProgressReporter, concurrency: int, connections: int, batch_size: int
+        self, processor: Processor, progress: ProgressReporter, deliveries: Deliveries, settings: ConsumerSettings
     ) -> None:
-        self._processor, self._progress = processor, progress
-        self._concurrency, self._connections, self._batch_size = concurrency, connections, batch_size
+        self._processor, self._progress, self._deliveries = processor, progress, deliveries
+        self._concurrency, self._connections = settings.concurrency, settings.handler_connections
+        self._batch_size = settings.batch_size
         self._changed = threading.Condition(threading.Lock())  # guards everything below
         self._backlog = Backlog()
         self._threads = HandlerThreads()
@@ -57,10 +61,10 @@ class HandlerPool:
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
         # Calls start from the worker's context, because the task that starts one has often just run another.
         self._context = contextvars.Context()
-        self._started: dict[int, Entry] = {}
+        self._chunks: dict[Processor, list[Entry]] = {}
+        self._started = 0  # see `_weight`
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
-        self._held: list[Entry] = []  # finished as HELD; they block their key until `take_finished`
         self._error: BaseException | None = None
         self._is_suspended, self._is_closed, self._is_isolating = True, False, False
         self._last_start = 0.0  # of a chunk, by `time.monotonic`; may be in the future
@@ -78,7 +82,7 @@ class HandlerPool:
     @property
     def load(self) -> int:
         """The number of items that are running or ready. It excludes those that wait for an earlier one."""
-        return len(self._started) + self._backlog.ready
+        return self._started + self._backlog.ready
 
     @property
     def waiting_seconds(self) -> float:
@@ -96,11 +100,29 @@ class HandlerPool:
             self._is_suspended = self._is_closed or self._error is not None
             self._start_ready()
 
-    def suspend(self, *, permanently: bool = False) -> list[Item]:
-        """Start nothing until the next `submit`. Return the items that are running, or finished and not taken."""
+    def suspend(self, *, permanently: bool = False) -> None:
+        """Start nothing until the next `submit`."""
         with self._changed:
             self._is_suspended, self._is_closed = True, self._is_closed or permanently
-            return [*(entry.item for entry in self._started.values()), *self._finished]
+
+    def set_aside_hot_keys(self, seconds: float) -> None:
+        """See `Backlog.set_aside_hot_keys`."""
+        with self._changed:
+            self._backlog.set_aside_hot_keys(seconds)
+
+    def relieve(self) -> None:
+        """Take the other items out of each chunk with a slow call, and confirm those that have an outcome."""
+        detached: list[Entry] = []
+        with self._changed:
+            for processor, entries in self._chunks.items():
+                if len(entries) > 1 and (others := set(processor.detach(_MAX_CHUNK_SECONDS) or ())):
+                    detached += [entry for entry in entries if entry.item in others]
+                    entries[:] = [entry for entry in entries if entry.item not in others]
+            self._running += bool(detached)
+        if detached:
+            error = _error_of(self._processor.confirm, [entry.item for entry in detached])
+            with self._changed:
+                self._finish(detached, 0.0, error)
 
     def withdraw(self, is_wanted: Callable[[Item], bool] = lambda _: True) -> list[Item]:
         """Remove and return the waiting items that `is_wanted` selects."""
@@ -124,14 +146,13 @@ class HandlerPool:
         """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded.
 
         Items that wait behind a HELD item of their ordering key are returned as HELD too. Settle them before the next
-        `submit`, so that `consumer.worker.deferred` keeps later deliveries of the key out of the pool.
+        `submit`, so that `LockedKeys` keeps later deliveries of the key out of the pool.
         """
         with self._changed:
             finished, self._finished = self._finished, []
-            while self._held:
-                for successor in self._backlog.remove_key(self._held.pop()):
-                    successor.item.outcome = HELD
-                    finished.append(successor.item)
+            for successor in self._backlog.remove_locked():
+                successor.item.outcome = HELD
+                finished.append(successor.item)
         return finished
 
     def take_error(self) -> BaseException | None:
@@ -166,11 +187,13 @@ class HandlerPool:
             if needs_thread and not self._threads.reserve(self._busy_threads + 1, self._context):
                 break
             entries = self._take_chunk(heap) if heap is backlog.transactional else [heapq.heappop(heap)]
-            self._started.update((entry.number, entry) for entry in entries)
+            self._deliveries.start([entry.item.delivery for entry in entries])
+            self._started += _weight(entries)
             self._running, self._busy_threads = self._running + 1, self._busy_threads + needs_thread
             self._is_isolating = entries[0].is_isolated
             if heap is backlog.transactional:
-                self._threads.submit(partial(self._run_chunk, entries, self._take_processor(), self._start_delay()))
+                self._chunks[processor := self._take_processor()] = entries
+                self._threads.submit(partial(self._run_chunk, entries, processor, self._start_delay()))
             elif needs_thread:
                 self._threads.submit(partial(self._call, entries[0]))
             else:
@@ -179,15 +202,24 @@ class HandlerPool:
             handler_loop().call_soon_threadsafe(self._create_tasks, asynchronous, context=self._context.copy())
 
     def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
-        """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size."""
-        share = min(math.ceil(len(heap) / self._connections), self._batch_size)
-        chunk = [heapq.heappop(heap)]
-        singles, size = int(chunk[0].item.is_single), bytes_of([chunk[0].item.delivery])
-        while len(chunk) < share and not (chunk[0].is_isolated or heap[0].is_isolated):
-            singles, size = singles + heap[0].item.is_single, size + bytes_of([heap[0].item.delivery])
-            if size > GROUP_BYTES or (singles and singles * self.item_seconds > _CHUNK_SECONDS):
+        """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size.
+
+        Entries that join or leave a key's backlog are followed by the next ones of that key instead.
+        """
+        limit = min(math.ceil(len(heap) / self._connections), self._batch_size)
+        first = heapq.heappop(heap)
+        is_parking = first.item.stage is SET_ASIDE
+        source: list[Entry] | deque[Entry] = heap
+        if first.item.ordering_key and (is_parking or first.item.leased_retry) and self._backlog.successors(first):
+            source, limit = self._backlog.successors(first), self._batch_size
+        chunk, singles, size = [first], int(first.item.is_single), bytes_of([first.item.delivery])
+        while source and len(chunk) < limit and not (first.is_isolated or source[0].is_isolated):
+            item = source[0].item
+            singles, size = singles + item.is_single, size + bytes_of([item.delivery])
+            is_long = singles * self.item_seconds > _CHUNK_SECONDS and not is_parking
+            if size > GROUP_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
                 break
-            chunk.append(heapq.heappop(heap))
+            chunk.append(heapq.heappop(heap) if isinstance(source, list) else source.popleft())
         return chunk
 
     def _start_delay(self) -> float:
@@ -205,20 +237,14 @@ class HandlerPool:
 
     def _finish(self, entries: list[Entry], seconds: float, error: BaseException | None) -> None:
         """Move a chunk's or call's entries out of the running state, and start the next ones."""
-        done = 0
-        for entry in entries:
-            item = entry.item
-            del self._started[entry.number]
-            if error or not (item.outcome or item.was_called):  # after an error, outcomes may not be durable
-                self._backlog.put_back(entry)
-            elif item.outcome is HELD and item.ordering_key is not None:
-                self._held.append(entry)
-                self._finished.append(item)
-            else:
-                self._backlog.finish(entry)
-                self._finished.append(item)
-                done += 1
-        if done:
+        # After an error, outcomes may not be durable.
+        finished = [] if error else [entry for entry in entries if entry.item.outcome or entry.item.was_called]
+        unfinished = entries if error else [e for e in entries if not (e.item.outcome or e.item.was_called)]
+        self._deliveries.put_back([entry.item.delivery for entry in unfinished])
+        self._backlog.end(finished, unfinished)
+        self._finished += [entry.item for entry in finished]
+        self._started -= _weight(entries)
+        if seconds and (done := len(finished)) and finished[0].item.stage is not SET_ASIDE:
             known = self.item_seconds if self.item_seconds < math.inf else seconds / done
             self.item_seconds = (1 - _LATEST_WEIGHT) * known + _LATEST_WEIGHT * seconds / done
         self._running, self._is_isolating = self._running - 1, False
@@ -232,29 +258,25 @@ class HandlerPool:
     def _run_chunk(self, entries: list[Entry], processor: Processor, delay: float) -> None:
         if delay:
             threading.Event().wait(delay)  # time.sleep fails under libfaketime
-        deadline, error = math.inf, None
-        started = time.monotonic()
+        deadline, started = math.inf, time.monotonic()
 
         def after_unit() -> None:  # the first unit always runs, however long the connection takes
             nonlocal deadline
             deadline = started + _MAX_CHUNK_SECONDS
 
-        try:
-            items = [entry.item for entry in entries]
-            processor.run_items(items, lambda: self._is_suspended or time.monotonic() > deadline, after_unit)
-        except BaseException as caught:
-            error = caught
+        def should_stop() -> bool:
+            return self._is_suspended or time.monotonic() > deadline
+
+        error = _error_of(processor.run_items, [entry.item for entry in entries], should_stop, after_unit)
         with self._changed:
+            del self._chunks[processor]
             self._idle_processors.append(processor)
             self._busy_threads -= 1
             self._finish(entries, processor.handler_seconds, error)
 
     def _call(self, entry: Entry) -> None:
-        started, error = time.monotonic(), None
-        try:
-            self._processor.direct.call(entry.item, self._progress.concurrent_handler())
-        except BaseException as caught:
-            error = caught
+        started = time.monotonic()
+        error = _error_of(self._processor.direct.call, entry.item, self._progress.concurrent_handler())
         with self._changed:
             self._busy_threads -= 1
             self._finish([entry], time.monotonic() - started, error)
@@ -273,3 +295,16 @@ class HandlerPool:
             error = caught
         with self._changed:
             self._finish([entry], time.monotonic() - started, error)
+
+
+def _error_of(call: Callable[..., None], *arguments: object) -> BaseException | None:
+    try:
+        call(*arguments)
+    except BaseException as error:
+        return error
+    return None
+
+
+def _weight(entries: list[Entry]) -> int:
+    """Count the entries that could run at the same time."""
+    return len({entry.number if entry.key is None else entry.key for entry in entries})

@@ -49,7 +49,7 @@ def test_event_is_applied_once(harness: RelayHarness, partitioned: bool) -> None
     chosen = dead_letters.choose(harness.db, operations, Selection())
     *_, progress = dead_letters.requeue(harness.db, operations, chosen)
     assert (progress.done, progress.kept) == (1, {dead_letters.Kept.DONE: 1})
-    processor.process(processor.due(10, 10)[0])
+    processor.process(processor.gateway.lease(10, 10)[0])
     assert sorted(applied) == sorted(ids)
     list(dead_letters.discard(harness.db, operations, chosen))
     purge()

@@ -27,7 +27,7 @@ def test_wakes_parked_events(bank: Bank) -> None:
     assert processor.process([delivery("a"), delivery("b")]) == [PARKED, PARKED]
     app.on("*")(lambda event, session: None)
     processor.wake()
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED, APPLIED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED, APPLIED]
 
 
 @pytest.mark.parametrize(("order", "expected"), [(Order.ANY, ["ab", "x", "c"]), (Order.LATEST, ["a", "b", "x", "c"])])

@@ -56,12 +56,12 @@ def test_o_62_crashes_during_retries_are_counted(database: Database, engine: sql
     processor = Processor(fails(handler), engine, limits=ProcessingLimits(max_deliveries=3))
     processor.process(deliveries(entry("bad"), entry("bad")))
     database.let_go()
-    assert len(processor.due(0, 10)[0]) == 2  # the process then dies
+    assert len(processor.gateway.lease(0, 10)[0]) == 2  # the process then dies
     for starts in (2, 3):
-        found = [leased for _ in range(2) for leased in processor.due(0.05, 10)[0]]
+        found = [leased for _ in range(2) for leased in processor.gateway.lease(0.05, 10)[0]]
         assert [leased.starts for leased in found] == [starts] * 2
         time.sleep(0.06)
-    (one,), (two,) = processor.due(60, 10)[0], processor.due(60, 10)[0]  # each in isolation
+    (one,), (two,) = processor.gateway.lease(60, 10)[0], processor.gateway.lease(60, 10)[0]  # each in isolation
     assert processor.process([one]) + processor.process([two]) == [DEAD, DEAD]
     assert database.dead == ["process_died"] * 2
     assert len(handler.started) == 2
@@ -75,7 +75,7 @@ def test_o_62_crash_is_recorded_against_the_running_event(database: Database, en
     assert processor.record_crash(Delivery(TOPIC, "1-0", fields, 1)).outcome is DUPLICATE  # reported twice
     for starts in (2, 3):
         database.let_go()
-        ((leased,), _) = processor.due(60, 10)
+        ((leased,), _) = processor.gateway.lease(60, 10)
         assert isinstance(leased, LeasedRetry)
         assert leased.starts == starts
         assert processor.record_crash(leased).outcome is (RETRY if starts == 2 else DEAD)
@@ -114,7 +114,7 @@ def test_outage_is_not_counted(database: Database, engine: sqlalchemy.Engine, mo
     processor = Processor(fails(FailingHandler(ValueError()), Retry(attempts=2)), engine)
     processor.process(deliveries(entry("bad")))
     database.let_go()
-    leased, _ = processor.due(60, 10)
+    leased, _ = processor.gateway.lease(60, 10)
 
     def refused() -> Any:
         raise psycopg.OperationalError("connection refused")
@@ -140,7 +140,7 @@ def test_requeued_copies_without_an_event_id_are_applied_once(database: Database
             "VALUES ('ledger', %s, '1-0', %s, %s, 'failed')",
             (TOPIC, TOPIC, some),
         )
-    assert processor.process(processor.due(60, 10)[0]) == [RETRY] * 3
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [RETRY] * 3
     assert database.all("SELECT event_id::text FROM public.message_failures WHERE event_id IS NOT NULL") == [
         fields[b"id"].decode()
     ]

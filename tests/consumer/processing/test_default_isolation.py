@@ -50,7 +50,7 @@ def test_only_handlers_keep_the_default(
     engine = connections.engine(url, "test")
     processor = Processor(consumer, engine)
     assert processor.process([delivery("paid"), delivery("unknown")]) == ["retry", "parked"]
-    leased = eventually(lambda: processor.due(10, 10)[0])
+    leased = eventually(lambda: processor.gateway.lease(10, 10)[0])
     assert processor.process(leased) == ["retry"]
     engine.dispose()
     assert seen == [level, level]

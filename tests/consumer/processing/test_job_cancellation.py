@@ -75,7 +75,7 @@ def test_retry_can_be_cancelled_even_when_leased(
     engine = connections.engine(database_url, "handlers")
     processor = Processor(consumer, engine)
     db.execute("UPDATE message_failures SET next_attempt_at = now() WHERE event_id = %s", (leased,))
-    ((lease,), _) = processor.due(60, 10)
+    ((lease,), _) = processor.gateway.lease(60, 10)
     for job in (waits, leased):
         assert cancelled(job) == Cancelled("cancelled", "waiting")
         assert queue.last(job) == Settled("cancelled")

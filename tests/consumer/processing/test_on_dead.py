@@ -145,7 +145,7 @@ def test_crashes_in_the_callback(bank: Bank, caplog: pytest.LogCaptureFixture, c
     processor.process([delivery("pay", {"amount": 5})])
     for _ in range(crashes):  # a lease without an outcome is all that a crash leaves
         bank.connection.execute("UPDATE message_failures SET next_attempt_at = now()")
-        [leased], _ = processor.due(60, 10)
+        [leased], _ = processor.gateway.lease(60, 10)
         if supervised:
             processor.record_crash(leased)
     drain(processor, bank)
@@ -164,7 +164,7 @@ def test_async_callback_of_a_job(bank: Bank) -> None:
 
     processor = Processor(app, bank.engine())
     processor.process([Delivery("queue/bank", "1", delivery("pay").fields)])
-    [item] = processor.run(processor.due(60, 10)[0])
+    [item] = processor.run(processor.gateway.lease(60, 10)[0])
     assert (item.outcome, item.settled.status, bank.notes) == (DEAD, "failed", ["ZeroDivisionError"])
 
 

@@ -112,12 +112,12 @@ def test_stopping_leaves_retries_scheduled(database: Database, engine: sqlalchem
     failing = False
     database.connection.execute("UPDATE public.message_failures SET next_attempt_at = now()")
     for _ in range(3):
-        due, _ = processor.due(60, 10)
+        due, _ = processor.gateway.lease(60, 10)
         assert [row.starts for row in due] == [1, 1]
         assert processor.process(due, lambda: True) == [None, None]
         assert database.processed == {"waiting": 2}
-        processor.release(due)
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED, APPLIED]
+        processor.gateway.release(due)
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED, APPLIED]
     assert database.processed == {"applied": 2}
     assert database.one("SELECT count(*) FROM public.message_failures") == 0
 
@@ -398,7 +398,7 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     barrier = threading.Barrier(2)
 
     def run(which: int) -> None:
-        processor = Processor(wallet(), engines[which], patience_seconds=60)
+        processor = Processor(wallet(), engines[which], lock_wait_seconds=60)
         for batch in batches:
             barrier.wait(60)
             outcomes[which] += processor.process(batch[::-1] if which else batch)

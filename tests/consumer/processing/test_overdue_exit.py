@@ -52,7 +52,7 @@ deliveries = [Delivery("accounts", f"{n}-0", {k.encode(): v.encode() for k, v in
     {"id": id, "type": type, "subject": "A", "data": "1"}.items()}) for n, (id, type) in enumerate(
     [("0199a0a0-0000-7000-8000-000000000001", "credited"), ("0199a0a0-0000-7000-8000-000000000002", "hangs"),
      ("0199a0a0-0000-7000-8000-000000000003", "hangs")], 1)]
-processor.Processor(consumer, engine, patience_seconds=60).process(deliveries[: 3 if "batch" in sys.argv else 2])
+processor.Processor(consumer, engine, lock_wait_seconds=60).process(deliveries[: 3 if "batch" in sys.argv else 2])
 """
 
 

@@ -106,7 +106,7 @@ def test_ignoring_a_type_releases_its_parked_events(database: Database, engine: 
     newer.ignore("B")
     processor = Processor(newer, engine)
     processor.wake()
-    assert processor.process(processor.due(60, 10)[0]) == [IGNORED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [IGNORED]
     assert database.waiting == {}
 
 
@@ -144,11 +144,11 @@ def test_next_orders_versions_across_event_types(database: Database, engine: sql
     processor = Processor(sequence(SequenceHandler()), engine)
     batch = deliveries(step(2, "closed"), step(4, "closed"), step(1), step(1, key="B"))
     assert processor.process(batch) == [PARKED, PARKED, APPLIED, APPLIED]
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]  # version 1 woke version 2
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]  # version 1 woke version 2
     assert database.waiting == {"gap": 1}
-    assert processor.due(60, 10)[0] == []
+    assert processor.gateway.lease(60, 10)[0] == []
     assert processor.process(deliveries(step(3), first=9)) == [APPLIED]
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]
     assert [n for n in applied(database) if n > 1] == [2, 3, 4]
     assert processor.process(deliveries(step(4), first=10)) == [STALE]
     assert processor.process(deliveries(step(2), first=1, stream="others")) == [
@@ -161,11 +161,11 @@ def test_next_wakes_only_consecutive_versions(database: Database, engine: sqlalc
     early = [2, 3, 4, 6, 7]
     assert processor.process(deliveries(*(step(n) for n in early))) == [PARKED] * 5
     assert processor.process(deliveries(step(1), first=20)) == [APPLIED]
-    woken, _ = processor.due(60, 100)
+    woken, _ = processor.gateway.lease(60, 100)
     assert processor.process(woken) == [APPLIED] * 3
-    assert processor.due(60, 100)[0] == []
+    assert processor.gateway.lease(60, 100)[0] == []
     assert processor.process(deliveries(step(5), first=21)) == [APPLIED]
-    assert processor.process(processor.due(60, 100)[0]) == [APPLIED] * 2
+    assert processor.process(processor.gateway.lease(60, 100)[0]) == [APPLIED] * 2
     assert applied(database) == [1, 2, 3, 4, 5, 6, 7]
 
 
@@ -184,7 +184,7 @@ def test_next_waits_for_a_failing_version(database: Database, engine: sqlalchemy
 def test_a_gap_that_does_not_close_ends_in_dead_letters(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(sequence(SequenceHandler()), engine, limits=ProcessingLimits(gap_seconds=0.2))
     assert processor.process(deliveries(step(1), step(3))) == [APPLIED, PARKED]
-    leased = eventually(lambda: processor.due(60, 10)[0])
+    leased = eventually(lambda: processor.gateway.lease(60, 10)[0])
     assert processor.process(leased) == [DEAD]
     assert (database.dead, database.waiting) == (["gap"], {})
     assert applied(database) == [1]
@@ -205,8 +205,8 @@ def test_operator_can_skip_a_gap(database: Database, engine: sqlalchemy.Engine) 
     database.connection.execute(
         "UPDATE public.message_failures SET past_gap = true, next_attempt_at = now() WHERE version = 5"
     )
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]
     assert applied(database) == [1, 5, 6]
 
 
@@ -239,7 +239,7 @@ def test_old_dead_letter_does_not_overwrite_a_newer_version(database: Database, 
     )
     assert [step.done for step in steps] == [1]
     Ledger("ledger").cleanup.delete_expired(database.connection, later, 100)
-    assert processor.process(processor.due(60, 10)[0]) == [STALE]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [STALE]
 
 
 @pytest.mark.parametrize(("fields", "reason"), [

@@ -339,9 +339,9 @@ def test_expired_lease_changes_nothing(database: Database, engine: sqlalchemy.En
     processor, other = (Processor(fails(handler), engine) for _ in range(2))
     processor.process(deliveries(entry("bad")))
     database.let_go()
-    late, _ = processor.due(0, 10)
+    late, _ = processor.gateway.lease(0, 10)
     handler.error = None
-    (leased,) = other.due(60, 10)[0]
+    (leased,) = other.gateway.lease(60, 10)[0]
     assert leased.starts == 2
     assert processor.process(late) == [DUPLICATE]
     assert other.process([leased]) == [APPLIED]
@@ -372,7 +372,7 @@ def test_large_events_are_leased_in_small_batches(
     large = [entry("bad", {"amount": base64.b64encode(os.urandom(48 << 10)).decode()}) for _ in range(5)]  # 64 KiB
     assert processor.process(deliveries(*large)) == [RETRY] * 5
     database.let_go()
-    leased = [processor.due(60, 500)[0] for _ in range(3)]
+    leased = [processor.gateway.lease(60, 500)[0] for _ in range(3)]
     assert list(map(len, leased)) == [2, 2, 1]
     assert len({row.id for some in leased for row in some}) == 5
 
@@ -380,13 +380,13 @@ def test_large_events_are_leased_in_small_batches(
 def test_released_retry_is_unchanged(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(fails(FailingHandler(ValueError()), Retry(first_seconds=3600, longest_seconds=3600)), engine)
     processor.process(deliveries(entry("bad")))
-    assert processor.due(60, 10) == ([], pytest.approx(3600, rel=0.3))  # the delay has jitter
+    assert processor.gateway.lease(60, 10) == ([], pytest.approx(3600, rel=0.3))  # the delay has jitter
     database.let_go()
-    leased, _ = processor.due(60, 10)
+    leased, _ = processor.gateway.lease(60, 10)
     assert failing(database) == ("failed", 1, 1, 1)
-    processor.release(leased)
+    processor.gateway.release(leased)
     assert failing(database) == ("failed", 1, 1, 0)
-    assert processor.due(60, 10)[0] != []
+    assert processor.gateway.lease(60, 10)[0] != []
 
 
 def test_lost_commit_reply_during_a_retry(
@@ -398,7 +398,7 @@ def test_lost_commit_reply_during_a_retry(
     processor.process(deliveries(entry("bad"), entry("bad", subject="B")))
     handler.error = None
     database.let_go()
-    leased, _ = processor.due(60, 10)
+    leased, _ = processor.gateway.lease(60, 10)
     from sqlalchemy.engine.default import DefaultDialect
 
     commit, lost = DefaultDialect.do_commit, []

@@ -37,7 +37,7 @@ class CrashScenario:
             connection.execute("INSERT INTO effects VALUES (%s)", (event.id,))
 
         self.engine = connections.engine(url, "scenario")
-        self.processor = Processor(consumer, self.engine, patience_seconds=0.1)
+        self.processor = Processor(consumer, self.engine, lock_wait_seconds=0.1)
         self.transport = MemoryTransport()
         self.transport.open("ledger", [TOPIC])
         for _ in range(number):
@@ -165,7 +165,7 @@ def leased(scenario: CrashScenario) -> tuple[Any, list[int]]:
     for delivery in scenario.deliveries:
         scenario.processor.record_crash(delivery)
     scenario.connection.execute("UPDATE message_failures SET starts = 0, next_attempt_at = now()")
-    rows, _ = scenario.processor.due(600, 100)
+    rows, _ = scenario.processor.gateway.lease(600, 100)
     scenario.transport.ack("ledger", scenario.deliveries)
     return rows[0].lease, [row.id for row in rows]
 

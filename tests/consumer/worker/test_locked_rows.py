@@ -51,7 +51,7 @@ def test_rows_locked_by_a_frozen_process_do_not_block_other_events(
     end: str, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     batch = three("credited")
-    processor = Processor(wallet(), engine, patience_seconds=0.1)
+    processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
         assert processor.process(batch) == [APPLIED, HELD, APPLIED]
@@ -67,7 +67,7 @@ def test_rows_locked_by_a_frozen_process_do_not_block_other_events(
 def test_locked_version_does_not_block_other_keys(
     new: bool, database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    processor = Processor(wallet(), engine, patience_seconds=0.1)
+    processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     if not new:
         assert processor.process(deliveries(entry("renamed", {"name": "first"}, version=1))) == [APPLIED]
     batch = deliveries(
@@ -86,7 +86,7 @@ def test_locked_dead_letter_does_not_block_other_events(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     batch = deliveries(entry(), entry(data=b"{"), entry())
-    processor = Processor(wallet(), engine, patience_seconds=0.1)
+    processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
         ledger.dead_letters.insert(connection, [DeadLetter(batch[1], None, "undecodable", "", 1)])
         assert processor.process(batch) == [APPLIED, HELD, APPLIED]
@@ -102,7 +102,7 @@ def test_cancelled_lock_wait_does_not_block_other_events(
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
     with ThreadPoolExecutor(1) as pool, frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
-        outcomes = pool.submit(Processor(wallet(), engine, patience_seconds=3600).process, batch)
+        outcomes = pool.submit(Processor(wallet(), engine, lock_wait_seconds=3600).process, batch)
         eventually(lambda: database.one(cancel, connection.info.backend_pid))
         assert outcomes.result(60) == [APPLIED, HELD, APPLIED]
     assert errors(caplog) == []
@@ -125,7 +125,7 @@ def test_many_locked_rows_do_not_each_cost_the_full_lock_timeout(
     database: Database, engine: sqlalchemy.Engine, lock_timeouts: list[float]
 ) -> None:
     batch = deliveries(*(entry() for _ in range(20)))
-    processor = Processor(wallet(), engine, patience_seconds=0.1)
+    processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(delivery.fields[b"id"].decode()) for delivery in batch[:19]])
         assert processor.process(batch) == [HELD] * 19 + [APPLIED]
@@ -136,7 +136,7 @@ def test_lock_timeout_halves_while_a_row_stays_locked(
     database: Database, engine: sqlalchemy.Engine, lock_timeouts: list[float]
 ) -> None:
     batch = deliveries(entry())
-    processor = Processor(wallet(), engine, patience_seconds=0.08)
+    processor = Processor(wallet(), engine, lock_wait_seconds=0.08)
     with frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         for _ in range(3):
@@ -147,28 +147,28 @@ def test_lock_timeout_halves_while_a_row_stays_locked(
 def test_locked_parked_version_does_not_block_its_predecessor(database: Database, engine: sqlalchemy.Engine) -> None:
     consumer = Consumer("ledger", topics=[TOPIC])
     consumer.on("renamed", order=Order.NEXT)(rename)
-    processor = Processor(consumer, engine, patience_seconds=3600)
+    processor = Processor(consumer, engine, lock_wait_seconds=3600)
     first, second, third = (entry("renamed", {"name": f"{n}"}, version=n) for n in (1, 2, 3))
     assert processor.process(deliveries(second, third)) == [PARKED, PARKED]
     database.let_go()
-    leased, _ = processor.due(60, 1)
+    leased, _ = processor.gateway.lease(60, 1)
     with frozen(database.url) as (ledger, connection):
         ledger.retries.lock(connection, leased)
         assert processor.process(deliveries(first, first=9)) == [APPLIED]
     assert processor.process(leased) == [APPLIED]
-    assert processor.process(processor.due(60, 10)[0]) == [APPLIED]
+    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]
     assert database.waiting == {}
 
 
 def test_release_does_not_wait_for_locked_rows(database: Database, engine: sqlalchemy.Engine) -> None:
-    processor = Processor(wallet(), engine, patience_seconds=3600)
+    processor = Processor(wallet(), engine, lock_wait_seconds=3600)
     assert processor.process(deliveries(entry("unknown"), entry("unknown"))) == [PARKED, PARKED]
     database.let_go()
-    leased, _ = processor.due(60, 10)
+    leased, _ = processor.gateway.lease(60, 10)
     with frozen(database.url) as (ledger, connection):
         ledger.retries.lock(connection, leased[:1])
-        processor.release(leased)
-    assert [row.id for row in processor.due(60, 10)[0]] == [leased[1].id]
+        processor.gateway.release(leased)
+    assert [row.id for row in processor.gateway.lease(60, 10)[0]] == [leased[1].id]
 
 
 def test_version_purged_before_locking_is_recreated(database: Database) -> None:
@@ -191,7 +191,7 @@ def test_version_purged_before_locking_is_recreated(database: Database) -> None:
 
 def test_claim_waits_for_a_concurrent_commit(database: Database, engine: sqlalchemy.Engine) -> None:
     batch = deliveries(entry(), entry())
-    processor = Processor(wallet(), engine, patience_seconds=3600)
+    processor = Processor(wallet(), engine, lock_wait_seconds=3600)
     with frozen(database.url) as (ledger, connection):
         ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         pid = connection.info.backend_pid

@@ -102,7 +102,7 @@ def test_locked_ledger_row_of_the_next_event_does_not_fail_this_one(app, bank):
     """The next event's ledger insert shares a round trip with the commit."""
     consumer, calls = app.consumer(), []
     consumer.on("e")(app.adapted(lambda event: (calls.append(event.payload), app.add_note(event.payload))[1]))
-    events, worker = [delivery("e", n) for n in range(3)], Processor(consumer, bank.engine(), patience_seconds=0.05)
+    events, worker = [delivery("e", n) for n in range(3)], Processor(consumer, bank.engine(), lock_wait_seconds=0.05)
     bank.callback(worker.close)
     with psycopg.connect(bank.url) as frozen:
         Ledger("bank").processed.claim(frozen, [events[1].event().id])

@@ -152,7 +152,7 @@ def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
 
 @any_concurrency
 def test_running_retry_keeps_its_lease(harness, monkeypatch, concurrency):
-    monkeypatch.setattr("consumer.worker.leases._RENEWALS", 12_000)  # every 50 ms
+    monkeypatch.setattr("consumer.worker.renewal._RENEWALS", 12_000)  # every 50 ms
     gate, consumer = harness.gate(), Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=0.01))
     flaky = fail_once()
     consumer.job("send")(lambda job: (flaky(job), gate.hold(job))[1])

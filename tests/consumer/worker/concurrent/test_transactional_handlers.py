@@ -63,7 +63,7 @@ def test_slow_handler_delays_no_other_event(harness):
 
 @pytest.mark.long
 def test_burst_after_quick_events_is_shared_among_threads_and_workers(harness, monkeypatch):
-    monkeypatch.setattr("consumer.worker.concurrent.dispatcher._RELEASE_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.concurrent.dispatcher.RELEASE_SECONDS", 0.05)
     gate = harness.gate()
     harness.events(50, type="quick")
     harness.start(gated(gate), concurrency=4)
@@ -219,7 +219,7 @@ def test_invalid_limit_is_refused(name, value):
 
 
 def test_retries_that_wait_behind_a_slow_one_keep_their_leases_without_concurrency(harness, monkeypatch):
-    monkeypatch.setattr("consumer.worker.leases._RENEWALS", 12_000)  # every 50 ms
+    monkeypatch.setattr("consumer.worker.renewal._RENEWALS", 12_000)  # every 50 ms
     gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"])
     failing = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=3600, longest_seconds=3600))
     failing.on("credited")(lambda event, session: 1 / 0)

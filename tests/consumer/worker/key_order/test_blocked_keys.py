@@ -145,7 +145,7 @@ def test_replayed_event_waits_for_the_running_handler_of_its_key(keys):
     engine = sqlalchemy.create_engine(
         keys.database_url.replace("postgresql:", "postgresql+psycopg:"), poolclass=NullPool
     )
-    other = Processor(keys.consumer(), engine, patience_seconds=0.01)
+    other = Processor(keys.consumer(), engine, lock_wait_seconds=0.01)
     keys.add("a", 1, 2)
     replayed = Delivery(
         replay_stream(TOPIC, GROUP), "1-0", stream_fields(Event(topic=TOPIC, type="changed", key="a", payload=0))

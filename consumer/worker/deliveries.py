@@ -1,0 +1,202 @@
+"""The owner of a worker's deliveries. No other class acknowledges, releases or renews one.
+
+docs/explanation/workers.md has a diagram of the states. Another thread may release a delivery at any time, so a
+transition skips the deliveries that are no longer owned. Any other illegal transition raises RuntimeError.
+
+Ownership only avoids wasted work. The ledger applies each event once, so a worker that has lost a claim or a lease can
+safely finish.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import threading
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from consumer.ledger import LeasedRetry
+from consumer.processing.outcomes import DUPLICATE, HELD, STALE, Item
+from consumer.worker.checkpoints import Checkpointer
+from consumer.worker.context import WorkerContext
+from outbox.errors import TransportError
+from outbox.transport import Delivery, Settled
+
+_log = logging.getLogger("consumer.worker")
+
+
+class State(enum.Enum):
+    """The state of an owned delivery."""
+
+    PREFETCHED = enum.auto()  # read ahead, and not yet admitted
+    FETCHED = enum.auto()  # waits for a handler
+    RUNNING = enum.auto()  # passed to a processor
+    BLOCKED = enum.auto()  # waits for a row that another transaction has locked
+    SUSPECT = enum.auto()  # may have crashed a process, and waits to run alone
+    FINISHED = enum.auto()  # has a durable outcome, and waits for its acknowledgement
+
+
+PREFETCHED, FETCHED, RUNNING, BLOCKED, SUSPECT, FINISHED = State
+UNSTARTED = PREFETCHED, FETCHED, BLOCKED, SUSPECT
+
+
+class Deliveries:
+    """The deliveries that a worker owns, in the order of their arrival. Thread-safe.
+
+    Methods that reach a server raise TransportError or DatabaseUnavailable.
+    """
+
+    def __init__(self, context: WorkerContext, checkpointer: Checkpointer) -> None:
+        self._group, self._name, self._transport = context.consumer.name, context.name, context.transport
+        self._context, self._gateway, self._checkpointer = context, context.gateway, checkpointer
+        self._lock = threading.RLock()  # guards the dictionaries; never held during a request
+        self._deliveries: dict[int, Delivery] = {}  # by id(delivery), like the next two
+        self._states: dict[int, State] = {}
+        self._finished: dict[int, Item] = {}
+        self._claims_lock = threading.Lock()  # prevents renewing a claim that was just released
+
+    def has(self, *states: State) -> bool:
+        with self._lock:
+            return any(state in self._states.values() for state in states)
+
+    def of(self, *states: State) -> list[Delivery]:
+        """Return the deliveries that are in one of `states`."""
+        with self._lock:
+            return [self._deliveries[number] for number, state in self._states.items() if state in states]
+
+    def add(self, deliveries: Sequence[Delivery], state: State = FETCHED) -> None:
+        numbers = list(map(id, deliveries))
+        with self._lock:
+            if not self._states.keys().isdisjoint(numbers):
+                raise RuntimeError("a delivery is already owned")
+            self._deliveries.update(zip(numbers, deliveries, strict=True))
+            self._states.update(dict.fromkeys(numbers, state))
+
+    def start(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Return those that may start."""
+        return self._move(deliveries, (FETCHED,), RUNNING)
+
+    def put_back(self, deliveries: Sequence[Delivery]) -> None:
+        """Make deliveries wait for a handler again, in their original places."""
+        self._move(deliveries, (RUNNING, BLOCKED, SUSPECT), FETCHED)
+
+    def block(self, deliveries: Sequence[Delivery]) -> None:
+        self._move(deliveries, (FETCHED, RUNNING), BLOCKED)
+
+    def forget(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Stop owning deliveries without telling a server, and return those that were owned."""
+        with self._lock:
+            owned = [delivery for delivery in deliveries if self._states.pop(id(delivery), None)]
+            for number in map(id, owned):
+                del self._deliveries[number]
+                self._finished.pop(number, None)
+        return owned
+
+    def finish(self, items: Sequence[Item]) -> None:
+        """Record durable outcomes. A duplicate may finish without having started."""
+        done = {id(item.delivery): item for item in items if item.outcome is not HELD and not item.leased_retry}
+        others = [item for item in items if id(item.delivery) not in done] if len(done) < len(items) else []
+        with self._lock:
+            finished = self._move([item.delivery for item in done.values()], (FETCHED, RUNNING), FINISHED)
+            self._finished.update((number, done[number]) for number in map(id, finished))
+            self.forget([item.delivery for item in others])  # a retry's own transaction has ended its lease
+        if self._context.consumer.has_queues:
+            self._update_statuses(others)
+        if locked := [item.delivery for item in others if item.outcome is HELD]:
+            # They stay pending until their claims expire. Counting them would make them poison messages.
+            if uncounted := [replace(d, count=d.count - 1) for d in claimed(locked) if d.count > 1]:
+                self._transport.recount(self._group, self._name, uncounted)
+            self._gateway.release(leased(locked))
+
+    def acknowledge(self) -> None:
+        """Save a checkpoint that covers the finished deliveries, then acknowledge them, with the status of jobs.
+
+        Raises:
+            StaleConsumer: See `Checkpointer.save`.
+        """
+        with self._lock:
+            items = list(self._finished.values())
+        if deliveries := [item.delivery for item in items]:
+            self._checkpointer.save({delivery.stream for delivery in deliveries})
+            settled = [[item.settled for item in items]] if self._context.consumer.has_queues else []
+            self._transport.ack(self._group, deliveries, *settled)
+            self.forget(deliveries)
+
+    def release(self, *states: State, only: Callable[[Delivery], bool] = lambda _: True) -> None:
+        """Return the deliveries that are in one of `states` to the other workers at once, without counting them."""
+        with self._lock:
+            deliveries = self.forget(list(filter(only, self.of(*states))))
+        self.refuse(deliveries)
+
+    def refuse(self, deliveries: Sequence[Delivery]) -> None:
+        """Release deliveries that are not owned, because they were just received.
+
+        After a failure their claims expire, but a worker that is stopping keeps them for another attempt.
+        """
+        try:
+            if pending := claimed(deliveries):
+                with self._claims_lock:
+                    self._transport.hand_back(self._group, self._name, pending)
+        except TransportError:
+            if self._context.stopping.is_set():
+                self.add(pending)
+            raise
+        finally:
+            self._gateway.release(leased(deliveries))
+
+    def renew_claims(self) -> set[tuple[str, str]]:
+        """Renew the claims in Redis, and return the stream and receipt of each that was lost."""
+        with self._claims_lock:
+            requested = claimed(self._renewable())
+            renewed = self._transport.renew(self._group, self._name, requested) if requested else []
+        # Deliveries that are no longer owned were acknowledged during the renewal.
+        return _names(requested) & _names(self._renewable()) - _names(renewed)
+
+    def renew_leases(self) -> None:
+        """Renew the leases in PostgreSQL. A row lock protects a retry only during its own transaction."""
+        if rows := leased(self._renewable()):
+            self._gateway.query(self._gateway.ledger.retries.renew, rows, self._context.settings.claim_seconds)
+
+    def _update_statuses(self, items: Sequence[Item]) -> None:
+        """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
+        by_queue: dict[str, dict[uuid.UUID, Settled]] = defaultdict(dict)
+        for item in items:
+            if item.outcome not in (HELD, DUPLICATE, STALE):
+                with suppress(ValueError):  # an external client's entry, without a job ID
+                    job = item.event.id if item.event else uuid.UUID(item.delivery.receipt)
+                    by_queue[item.delivery.stream][job] = item.settled
+        for queue, statuses in by_queue.items():
+            try:
+                self._transport.settle(queue, statuses)
+            except TransportError as error:
+                _log.debug("queue %s: could not update the status of %d jobs: %s", queue, len(statuses), error)
+
+    def _renewable(self) -> list[Delivery]:
+        return self.of(RUNNING) if self._context.stopping.is_set() else self.of(RUNNING, *UNSTARTED)
+
+    def _move(self, deliveries: Sequence[Delivery], sources: Collection[State], target: State) -> list[Delivery]:
+        with self._lock:
+            states = self._states
+            owned = [delivery for delivery in deliveries if id(delivery) in states]
+            numbers = list(map(id, owned))
+            if illegal := [state for state in map(states.__getitem__, numbers) if state not in sources]:
+                raise RuntimeError(f"a delivery cannot go from {illegal[0].name} to {target.name}")
+            states.update(dict.fromkeys(numbers, target))
+        return owned
+
+
+def claimed(deliveries: Iterable[Delivery]) -> list[Delivery]:
+    """Return the deliveries that are pending in Redis."""
+    return [delivery for delivery in deliveries if not isinstance(delivery, LeasedRetry)]
+
+
+def leased(deliveries: Iterable[Delivery]) -> list[LeasedRetry]:
+    """Return the deliveries that are leased from PostgreSQL."""
+    return [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]
+
+
+def _names(deliveries: Iterable[Delivery]) -> set[tuple[str, str]]:
+    return {(delivery.stream, delivery.receipt) for delivery in deliveries}

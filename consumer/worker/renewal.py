@@ -1,0 +1,114 @@
+"""Keep a worker's claims, leases and checkpoints alive while its own thread runs a handler.
+
+The threads need the GIL, so a C extension that holds it for too long lets them expire.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from consumer.worker.checkpoints import CHECKS, Checkpointer
+from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import RUNNING, UNSTARTED, Deliveries
+from consumer.worker.lanes import LaneOwnership
+from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
+from outbox.scheduler import Scheduler
+
+_log = logging.getLogger("consumer.claims")
+
+#: Renewals per claim period.
+_RENEWALS = 3
+#: Delay after a failure.
+_RETRY_SECONDS = 1.0
+_OUTAGES = TransportError, DatabaseUnavailable, StaleConsumer
+
+
+class Renewal:
+    """Runs its tasks while deliveries are owned. Each server has a thread, so that one cannot stall the other's."""
+
+    def __init__(
+        self, context: WorkerContext, deliveries: Deliveries, checkpointer: Checkpointer, lanes: LaneOwnership | None
+    ) -> None:
+        self._deliveries = deliveries
+        self._lost: set[tuple[str, str]] = set()
+        self._redis, self._postgres = _Tasks("renew-claims", deliveries), _Tasks("renew-leases", deliveries)
+        seconds = context.settings.claim_seconds / _RENEWALS
+        self._redis.every(seconds, "renew claims", self._renew_claims)
+        self._redis.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch(checkpointer))
+        self._postgres.every(seconds, "renew leases", deliveries.renew_leases)
+        if lanes:
+            self._postgres.every(seconds, "renew the lease on the lanes", lanes.keep)
+
+    def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
+        """Add a task, which may use both servers."""
+        self._postgres.every(seconds, purpose, task)
+
+    def start(self) -> None:
+        """Call after fetching deliveries."""
+        self._redis.start()
+        self._postgres.start()
+
+    def close(self) -> None:
+        """Stop permanently. A task in progress is not awaited."""
+        self._redis.closed.set()
+        self._postgres.closed.set()
+
+    def _touch(self, checkpointer: Checkpointer) -> Callable[[], None]:
+        return lambda: checkpointer.touch() if self._deliveries.has(RUNNING) else None
+
+    def _renew_claims(self) -> None:
+        lost = self._deliveries.renew_claims()
+        new, self._lost = lost - self._lost, lost
+        if new:
+            _log.warning(
+                "lost claim: %d deliveries were reclaimed by other workers (this process was frozen or "
+                "disconnected) or lost by Redis; the ledger prevents duplicate effects; the first is %s %s",
+                len(new),
+                *min(new),
+                extra={"action": "claim_lost", "lost": len(new)},
+            )
+
+
+class _Tasks:
+    """Periodic tasks in a thread that exists only while deliveries are owned."""
+
+    def __init__(self, name: str, deliveries: Deliveries) -> None:
+        self._name, self._deliveries = name, deliveries
+        self._scheduler = Scheduler()
+        self._thread: threading.Thread | None = None
+        self._lock = threading.Lock()
+        self.closed = threading.Event()
+
+    def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
+        def attempt() -> float | None:
+            try:
+                task()
+            except Exception as error:
+                is_expected = self.closed.is_set() or isinstance(error, _OUTAGES)
+                _log.log(
+                    logging.DEBUG if is_expected else logging.ERROR, "cannot %s; will retry: %s", purpose, error,
+                    extra={"action": "not_renewed"}, exc_info=None if is_expected else error,
+                )  # fmt: skip
+                return min(seconds, _RETRY_SECONDS)
+            return None
+
+        self._scheduler.every(seconds, attempt)
+
+    def start(self) -> None:
+        with self._lock:
+            if self._thread is None:
+                self._scheduler.postpone()
+                thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                thread.start()
+                self._thread = thread
+
+    def _run(self) -> None:
+        while not self.closed.wait(self._scheduler.due_at - time.monotonic()):
+            with self._lock:
+                if not self._deliveries.has(RUNNING, *UNSTARTED):
+                    self._thread = None
+                    return
+            self._scheduler.run_due()
