@@ -21,7 +21,7 @@ from consumer.processing.event_loop import HandlerLoop, running_handlers
 from consumer.processing.joined.startup import default_settings
 from consumer.runtime.hosted import HostedWorker
 from consumer.runtime.monkey_patching import check_monkey_patching
-from consumer.runtime.shutdown import RELEASE_SECONDS, try_release
+from consumer.runtime.shutdown import RELEASE_SECONDS, drain, join_all
 from consumer.runtime.slots import check_distinct
 from consumer.settings import ConsumerSettings
 from outbox.doctor import Finding, examine
@@ -195,21 +195,13 @@ class _ServiceThreads:
         with self._lifecycle, self._cleanup:
             for service in filter(None, (self._relay, *self._workers)):
                 service.stop()
-            for hosted in self._workers:
-                _release_in_thread(hosted.worker.hand_back_unstarted)
-            if _join(self._threads, self._settings.drain_seconds):
+            workers, seconds = [hosted.worker for hosted in self._workers], self._settings.drain_seconds
+            deadline = time.monotonic() + seconds + RELEASE_SECONDS
+            if drain(workers, seconds, partial(join_all, self._threads), _log):
                 return
-            _log.error(
-                "shutdown exceeded CONSUMER_DRAIN_SECONDS (%g): rolling back open transactions and releasing "
-                "unacknowledged deliveries; committed events are deduplicated on redelivery",
-                self._settings.drain_seconds,
-                extra={"action": "drain_expired"},
-            )
-            deadline = time.monotonic() + RELEASE_SECONDS
-            _join([_release_in_thread(hosted.worker.abandon) for hosted in self._workers], RELEASE_SECONDS)
             # A worker whose handlers were cancelled now ends its lifespan, which may need the application's loop.
             if any(consumer.asynchronous and consumer.lifespan_function for consumer in self._consumers):
-                _join(self._threads, deadline - time.monotonic())
+                join_all(self._threads, deadline - time.monotonic())
 
     def is_healthy(self) -> bool:
         if self.stopping.is_set() or self.errors or any(hosted.is_blocked for hosted in self._workers):
@@ -285,18 +277,3 @@ def _check_schema(settings: ConsumerSettings | RelaySettings, branch: schemas.Br
             schemas.check_revision(raw, branch, settings.schema_name)
     except psycopg.OperationalError as error:
         raise DatabaseUnavailable(f"cannot connect to DATABASE_URL: {redact(one_line(error))}") from None
-
-
-def _release_in_thread(release: Callable[[], None]) -> threading.Thread:
-    """Release deliveries in a new thread, so that a hung server cannot delay the deadline."""
-    thread = threading.Thread(target=try_release, args=(release,), name="hand-back", daemon=True)
-    thread.start()
-    return thread
-
-
-def _join(threads: Sequence[threading.Thread], seconds: float) -> bool:
-    """Wait up to `seconds` in total, and return whether all threads have finished."""
-    deadline = time.monotonic() + seconds
-    for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
-    return not any(thread.is_alive() for thread in threads)

@@ -1,7 +1,7 @@
 """Graceful shutdown, limited to ``CONSUMER_DRAIN_SECONDS``.
 
 A handler cannot be interrupted in C code (a query, request or sleep). At the deadline, another thread therefore closes
-the PostgreSQL connection to roll back the open transaction, cancels async handlers, releases the deliveries and exits.
+the PostgreSQL connection to roll back the open transaction, cancels async handlers, and releases the deliveries.
 The next worker finds committed events in the ledger, including one whose COMMIT was in flight.
 """
 
@@ -14,7 +14,7 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from consumer.processing.child_processes import exit_after, exit_now
@@ -32,9 +32,41 @@ RELEASE_SECONDS = 5.0
 _RETURN_SECONDS = 0.25
 
 
+def drain(
+    workers: Sequence[Worker],
+    seconds: float,
+    wait: Callable[[float], bool],
+    log: logging.Logger,
+    *,
+    exiting: threading.Event | None = None,
+) -> bool:
+    """Give stopped workers `seconds` to finish, and then abandon them. Return whether they finished.
+
+    Args:
+        wait: Waits up to the given seconds for the workers, and returns whether they finished.
+        exiting: If given, it is set at the deadline, and the process exits at most `RELEASE_SECONDS` later.
+    """
+    _release_in_threads([worker.hand_back_unstarted for worker in workers])
+    if wait(seconds):
+        return True
+    if exiting:
+        exiting.set()
+        exit_after(RELEASE_SECONDS, EXIT_CODE)
+    log.error(
+        "shutdown exceeded CONSUMER_DRAIN_SECONDS (%g): rolling back open transactions and releasing unacknowledged "
+        "deliveries%s; committed events are deduplicated on redelivery",
+        seconds,
+        f", then exiting with code {EXIT_CODE}" if exiting else "",
+        extra={"action": "drain_expired"},
+    )
+    join_all(_release_in_threads([worker.abandon for worker in workers]), RELEASE_SECONDS)
+    return False
+
+
 @contextlib.contextmanager
 def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[], None]]:
     """Yield a signal-safe stop function. The process exits unless the block finishes within `seconds` of its call."""
+    workers = worker.workers if isinstance(worker, WorkerPool) else [worker]
     requests: queue.SimpleQueue[None] = queue.SimpleQueue()
     finished, expired = threading.Event(), threading.Event()
 
@@ -44,24 +76,8 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
 
     def watch() -> None:
         requests.get()
-        deadline = time.monotonic() + seconds
-        if finished.is_set():
+        if finished.is_set() or drain(workers, seconds, finished.wait, _log, exiting=expired):
             return
-        # Use a separate thread so that a hung server cannot delay the deadline.
-        early = threading.Thread(target=try_release, args=(worker.hand_back_unstarted,), name="hand-back", daemon=True)
-        early.start()
-        if finished.wait(max(0.0, deadline - time.monotonic())):
-            return
-        expired.set()
-        _log.error(
-            "shutdown exceeded CONSUMER_DRAIN_SECONDS (%g): rolling back open transactions, releasing unacknowledged "
-            "deliveries and exiting with code %d; committed events are deduplicated on redelivery",
-            seconds,
-            EXIT_CODE,
-            extra={"action": "drain_expired"},
-        )
-        exit_after(RELEASE_SECONDS, EXIT_CODE)
-        try_release(worker.abandon)
         if not finished.wait(_RETURN_SECONDS):
             end_lifespans()
         run_exit_handlers()
@@ -84,6 +100,22 @@ def run_exit_handlers() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
+
+
+def join_all(threads: Sequence[threading.Thread], seconds: float) -> bool:
+    """Wait up to `seconds` in total, and return whether all threads have finished."""
+    deadline = time.monotonic() + seconds
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return not any(thread.is_alive() for thread in threads)
+
+
+def _release_in_threads(releases: Sequence[Callable[[], None]]) -> list[threading.Thread]:
+    """Start a thread for each call, so that a hung server delays neither the deadline nor the other workers."""
+    threads = [threading.Thread(target=try_release, args=(each,), name="hand-back", daemon=True) for each in releases]
+    for thread in threads:
+        thread.start()
+    return threads
 
 
 def try_release(release: Callable[[], None]) -> None:

@@ -9,7 +9,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextvars import copy_context
 
 from consumer.handlers import Consumer
@@ -29,7 +29,7 @@ def with_unique_name(settings: ConsumerSettings) -> ConsumerSettings:
 
 
 class WorkerPool:
-    """Runs one worker per consumer, with the lifecycle methods of `Worker`.
+    """Runs one worker per consumer.
 
     Attributes:
         pulses: Worker heartbeats, for `outbox.telemetry.health`.
@@ -60,6 +60,10 @@ class WorkerPool:
             )
             for consumer, slot in zip(consumers, slots, strict=True)
         ]
+
+    @property
+    def workers(self) -> Sequence[Worker]:
+        return self._workers
 
     def run(self) -> None:
         """Consume until `stop` is called. An error in one worker stops the others.
@@ -100,33 +104,3 @@ class WorkerPool:
         """See `Worker.stop`."""
         for worker in self._workers:
             worker.stop()
-
-    def hand_back_unstarted(self) -> None:
-        """See `Worker.hand_back_unstarted`."""
-        self._for_each(lambda worker: worker.hand_back_unstarted())
-
-    def abandon(self) -> None:
-        """See `Worker.abandon`."""
-        self._for_each(lambda worker: worker.abandon())
-
-    def _for_each(self, work: Callable[[Worker], None]) -> None:
-        """Call `work` for all workers concurrently, so that a hung or failed server call does not delay the rest.
-
-        Raises:
-            Exception: The first error, after all calls have finished.
-        """
-        errors: list[Exception] = []
-
-        def call(worker: Worker) -> None:
-            try:
-                work(worker)
-            except Exception as error:
-                errors.append(error)
-
-        threads = [threading.Thread(target=call, args=(worker,), daemon=True) for worker in self._workers]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]

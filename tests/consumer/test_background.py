@@ -209,7 +209,7 @@ def test_cancelled_entry_leaves_nothing_running(shop: Shop) -> None:
 def test_handler_that_outlasts_the_drain_is_rolled_back_and_released(
     shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, concurrency: int
 ) -> None:
-    monkeypatch.setattr("consumer.background.RELEASE_SECONDS", 60.0)
+    monkeypatch.setattr("consumer.runtime.shutdown.RELEASE_SECONDS", 60.0)
     with shop.services(drain_seconds=0.05, concurrency=concurrency):
         shop.order()
         assert shop.entered.wait(60)
