@@ -206,9 +206,9 @@ class _ServiceThreads:
     def is_healthy(self) -> bool:
         if self.stopping.is_set() or self.errors or any(hosted.is_blocked for hosted in self._workers):
             return False
-        checks = [Health(hosted.pulses, self._settings.standstill_seconds) for hosted in self._workers]
+        checks = [Health(hosted.heartbeats, self._settings.standstill_seconds) for hosted in self._workers]
         if self._relay and self._relay_settings:
-            checks.append(Health(self._relay.pulses, self._relay_settings.standstill_seconds))
+            checks.append(Health(self._relay.heartbeats, self._relay_settings.standstill_seconds))
         return all(loop.status != "stands still" for health in checks for loop in health.loops())
 
     def _check(self) -> None:

@@ -1,5 +1,7 @@
 """Public functions for requeueing and discarding dead letters."""
 
-from consumer.operations.dead_letters import Chosen, Kept, Progress, choose, discard, requeue
+from consumer.operations.dead_letters import Progress, SelectedDeadLetters, SkipReason, choose, discard, requeue
 
-__all__ = ["Chosen", "Kept", "Progress", "choose", "discard", "requeue"]
+Chosen, Kept = SelectedDeadLetters, SkipReason  # released names
+
+__all__ = ["Chosen", "Kept", "Progress", "SelectedDeadLetters", "SkipReason", "choose", "discard", "requeue"]

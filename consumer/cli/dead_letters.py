@@ -33,7 +33,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty, print_failures, print_list, run_steps
 from consumer.ledger import Connection, Operations, Selection
-from consumer.operations.dead_letters import Chosen, Progress, choose
+from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choose
 from consumer.operations.dead_letters import discard as discard_chosen
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.filters import parse_selection
@@ -205,7 +205,7 @@ def _not_found(consumer: str) -> str:
 
 
 def _print_selection(
-    connection: Connection, operations: Operations, selection: Selection, chosen: Chosen, as_json: bool
+    connection: Connection, operations: Operations, selection: Selection, chosen: SelectedDeadLetters, as_json: bool
 ) -> None:
     if not chosen and (selection.numbers or selection.events):
         raise SettingsError(_not_found(operations.consumer))

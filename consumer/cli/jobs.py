@@ -12,7 +12,7 @@ import typer
 from consumer.cli.options import DryRun, Schema, load_settings
 from consumer.cli.output import DEFAULT_LIMIT, print_list, run_steps
 from consumer.ledger import Operations, Selection
-from consumer.operations.dead_letters import Chosen, choose
+from consumer.operations.dead_letters import SelectedDeadLetters, choose
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, open_job_admin, predict_cancellation, status_of
 from consumer.operations.jobs import cancel as cancel_job
@@ -179,7 +179,7 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
         operations, stopping = Operations(consumer, admin.schema), Stop()
         selection = Selection(events=tuple(job.id for job in found if job.dead))
         if selection.events or as_json:
-            chosen = choose(admin.connection, operations, selection) if selection.events else Chosen([], 0)
+            chosen = choose(admin.connection, operations, selection) if selection.events else SelectedDeadLetters([], 0)
             steps = requeue_chosen(admin.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
             run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
     if others:

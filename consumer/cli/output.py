@@ -11,7 +11,7 @@ from typing import Any
 import typer
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection
-from consumer.operations.dead_letters import Chosen, Progress
+from consumer.operations.dead_letters import Progress, SelectedDeadLetters
 from consumer.operations.views import (
     SKIP_EXPLANATIONS,
     failure_line,
@@ -79,7 +79,9 @@ def print_list(records: Iterable[dict[str, Any]]) -> bool:
     return opening == ","
 
 
-def run_steps(steps: Iterable[Progress], stopping: Stop, chosen: Chosen, label: str, as_json: bool) -> None:
+def run_steps(
+    steps: Iterable[Progress], stopping: Stop, chosen: SelectedDeadLetters, label: str, as_json: bool
+) -> None:
     """Run a paged requeue or discard with a progress display, and print a summary even if a page fails.
 
     Args:
@@ -104,7 +106,7 @@ def run_steps(steps: Iterable[Progress], stopping: Stop, chosen: Chosen, label: 
         raise typer.Exit(3)
 
 
-def _print_summary(progress: Progress, chosen: Chosen, label: str, as_json: bool) -> None:
+def _print_summary(progress: Progress, chosen: SelectedDeadLetters, label: str, as_json: bool) -> None:
     if as_json:
         kept = {
             str(reason): {"count": count, "numbers": progress.examples[reason]}

@@ -30,7 +30,7 @@ _LOCK_TIMEOUT_SECONDS = 2.0
 _KINDS, _EXAMPLES = 20, 20
 
 
-class Kept(enum.StrEnum):
+class SkipReason(enum.StrEnum):
     """The reason a dead letter was skipped."""
 
     CUT = "cut"  # stored truncated
@@ -41,11 +41,11 @@ class Kept(enum.StrEnum):
 
 
 #: Skip reason by dead letter number; None if not skipped.
-_Results = dict[int, Kept | None]
+_Results = dict[int, SkipReason | None]
 
 
 @dataclass(slots=True)
-class Chosen:
+class SelectedDeadLetters:
     """The dead letters selected for a command.
 
     Attributes:
@@ -82,8 +82,8 @@ class Progress:
 
     seen: int = 0
     done: int = 0
-    kept: Counter[Kept] = field(default_factory=Counter)
-    examples: dict[Kept, list[int]] = field(default_factory=dict)
+    kept: Counter[SkipReason] = field(default_factory=Counter)
+    examples: dict[SkipReason, list[int]] = field(default_factory=dict)
 
     def _add(self, results: _Results) -> None:
         self.seen += len(results)
@@ -97,7 +97,9 @@ class Progress:
                 examples.append(number)
 
 
-def choose(connection: Connection, operations: Operations, selection: Selection, *, by_version: bool = False) -> Chosen:
+def choose(
+    connection: Connection, operations: Operations, selection: Selection, *, by_version: bool = False
+) -> SelectedDeadLetters:
     """Resolve a selection to a fixed list of dead letters.
 
     Args:
@@ -109,7 +111,7 @@ def choose(connection: Connection, operations: Operations, selection: Selection,
             operations.kinds(connection, selection, _KINDS),
             operations.count_blocked(connection, selection),
         )
-        chosen = Chosen(kinds, held_back)
+        chosen = SelectedDeadLetters(kinds, held_back)
         for number, first in operations.numbers(connection, selection, by_version):
             chosen._numbers.append(number)
             chosen._first.append(first)
@@ -119,7 +121,7 @@ def choose(connection: Connection, operations: Operations, selection: Selection,
 def requeue(
     connection: Connection,
     operations: Operations,
-    chosen: Chosen,
+    chosen: SelectedDeadLetters,
     *,
     past_gap: bool = False,
     dry_run: bool = False,
@@ -138,11 +140,11 @@ def requeue(
     """
 
     def step(numbers: Sequence[int], first: Sequence[int]) -> _Results:
-        results: _Results = dict.fromkeys(numbers, Kept.GONE)
+        results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
         for number, event_id, cut in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
             duplicate = event_id is not None and event_id in wanted
-            results[number] = Kept.CUT if cut else Kept.WAITING if duplicate else None
+            results[number] = SkipReason.CUT if cut else SkipReason.WAITING if duplicate else None
             if not cut and not duplicate:
                 wanted[event_id or number] = number
         ids = {event_id for event_id in wanted if isinstance(event_id, uuid.UUID)}
@@ -154,11 +156,11 @@ def requeue(
         for event_id in ids - restored:
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
-                results[wanted[event_id]] = _REASONS.get(outcome, Kept.DONE)
+                results[wanted[event_id]] = _REASONS.get(outcome, SkipReason.DONE)
         ready = [number for number, result in results.items() if result is None]
         if not dry_run:
             moved = operations.actions.requeue(connection, ready, first if past_gap else ())
-            results |= dict.fromkeys(set(ready) - moved, Kept.WAITING)
+            results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
         return results
 
     return _pages(connection, operations, chosen, step, stopping)
@@ -167,7 +169,7 @@ def requeue(
 def discard(
     connection: Connection,
     operations: Operations,
-    chosen: Chosen,
+    chosen: SelectedDeadLetters,
     *,
     forget: bool = False,
     stopping: Stop | None = None,
@@ -186,14 +188,14 @@ def discard(
     """
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> _Results:
-        results: _Results = dict.fromkeys(numbers, Kept.GONE)
+        results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
         letters = operations.actions.find_dead_letters(connection, numbers, lock=True)
         results |= {number: None for number, _, _ in letters}
         if forget:
             ids = {event_id for _, event_id, _ in letters if event_id}
             busy = set(operations.actions.outcomes(connection, ids, lock=False))
             busy -= set(operations.actions.outcomes(connection, ids, lock=True))
-            results |= {number: Kept.BUSY for number, event_id, _ in letters if event_id in busy}
+            results |= {number: SkipReason.BUSY for number, event_id, _ in letters if event_id in busy}
             operations.actions.delete_ledger_rows(connection, ids - busy)
         operations.actions.discard(connection, [number for number, result in results.items() if result is None])
         return results
@@ -202,13 +204,13 @@ def discard(
 
 
 #: Skip reason by ledger outcome. None means that another transaction has locked the row.
-_REASONS = {"waiting": Kept.WAITING, None: Kept.BUSY}
+_REASONS = {"waiting": SkipReason.WAITING, None: SkipReason.BUSY}
 
 
 def _pages(
     connection: Connection,
     operations: Operations,
-    chosen: Chosen,
+    chosen: SelectedDeadLetters,
     step: Callable[[Sequence[int], Sequence[int]], _Results],
     stopping: Stop | None,
 ) -> Iterator[Progress]:
@@ -231,7 +233,7 @@ def _pages(
                 try:
                     results |= transact([number], first)
                 except _LOCK_CONFLICTS:
-                    results[number] = Kept.BUSY
+                    results[number] = SkipReason.BUSY
         progress._add(results)
         yield progress
 

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from consumer.ledger import KEY_BLOCKED, FailedMessage
-from consumer.operations.dead_letters import Kept
+from consumer.operations.dead_letters import SkipReason
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
@@ -27,11 +27,11 @@ _JOINERS = {"\N{ZERO WIDTH NON-JOINER}", "\N{ZERO WIDTH JOINER}"}
 
 #: The explanation and remedy for each skip reason.
 SKIP_EXPLANATIONS = {
-    Kept.CUT: "they were stored truncated and cannot be requeued",
-    Kept.DONE: "their events, or newer versions, have since been applied; discard them",
-    Kept.WAITING: "their events are already scheduled for retry",
-    Kept.BUSY: "other transactions have locked their ledger rows; try again",
-    Kept.GONE: "another transaction has locked, requeued or deleted them",
+    SkipReason.CUT: "they were stored truncated and cannot be requeued",
+    SkipReason.DONE: "their events, or newer versions, have since been applied; discard them",
+    SkipReason.WAITING: "their events are already scheduled for retry",
+    SkipReason.BUSY: "other transactions have locked their ledger rows; try again",
+    SkipReason.GONE: "another transaction has locked, requeued or deleted them",
 }
 
 

@@ -35,7 +35,7 @@ class HostedWorker:
         self.worker = self._create()
 
     @property
-    def pulses(self) -> dict[str, Heartbeat]:
+    def heartbeats(self) -> dict[str, Heartbeat]:
         """The current worker's heartbeats, by loop name."""
         return {f"{self._consumer.name}/{name}": heartbeat for name, heartbeat in self.worker.pulses.items()}
 

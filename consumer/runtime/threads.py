@@ -32,7 +32,7 @@ class WorkerPool:
     """Runs one worker per consumer.
 
     Attributes:
-        pulses: Worker heartbeats, for `outbox.telemetry.health`.
+        heartbeats: By loop name, for `outbox.telemetry.health`.
 
     Raises:
         SettingsError: A connection URL is invalid.
@@ -47,7 +47,7 @@ class WorkerPool:
         observer: Observer | None = None,
     ) -> None:
         self._settings = settings
-        self.pulses = heartbeats(slots)
+        self.heartbeats = self.pulses = heartbeats(slots)
         worker_settings, suspect_lock = with_unique_name(settings), threading.Lock()
         self._workers = [
             Worker(
@@ -85,7 +85,7 @@ class WorkerPool:
                 _log.error("%s failed; stopping the other workers", name, extra={"action": "worker_failed"})
             results.put(error)
 
-        for name, worker in zip(self.pulses, self._workers, strict=True):
+        for name, worker in zip(self.heartbeats, self._workers, strict=True):
             context = thread_context(copy_context())
             threading.Thread(target=context.run, args=(work, name, worker), name=name, daemon=True).start()
         failure, deadline = None, float("inf")

@@ -44,7 +44,7 @@ def relay(
     metrics = create_metrics(settings, consumer_schema_name())
     running = Relay(settings, observer=metrics)
     with (
-        monitored(settings, Health(running.pulses, settings.standstill_seconds), metrics),
+        monitored(settings, Health(running.heartbeats, settings.standstill_seconds), metrics),
         service_lifecycle(
             running.stop, lambda: examine(settings, None, consumer_schema_name()), strict=settings.strict
         ),

@@ -28,12 +28,12 @@ from outbox.telemetry import (
     Outcomes,
     Paused,
     Published,
+    ReplicaWaitTimedOut,
     RoundFailed,
     Sealed,
     StandBy,
     StreamFailed,
     Trimmed,
-    WaitedInVain,
 )
 from outbox.telemetry.health import Health
 
@@ -140,7 +140,7 @@ class Metrics(Collector):
                     self._observe("outbox_relay_publish_seconds", (), Durations.of([seconds]))
             case StreamFailed(stream, code):
                 self._add("outbox_relay_failures_total", (stream, code), 1)
-            case RoundFailed(code) | WaitedInVain(code):
+            case RoundFailed(code) | ReplicaWaitTimedOut(code):
                 self._add("outbox_relay_failures_total", ("", code), 1)
             case StandBy(batch):
                 self._set("outbox_relay_standing_by", (), batch is not None)

@@ -95,7 +95,7 @@ class PublisherLease:
             raise
         record = self._record(connection)
         watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
-        if refusal := succession.judge(here, record, lease, now, watch[1]):
+        if refusal := succession.classify(here, record, lease, now, watch[1]):
             if record.refused_at is None or refusal.permanent != record.permanent:
                 self._store.leases.refuse(connection, here, self._target, record.refused_at or now, refusal.permanent)
             self._watch = watch
@@ -198,7 +198,7 @@ class Candidate:
             now, lease = leases.read(self.outbox)
         except TransportError:
             return None
-        refusal = succession.judge(self.here, self.record, lease, now, watched_since=now)
+        refusal = succession.classify(self.here, self.record, lease, now, watched_since=now)
         return str(refusal) if refusal else None
 
 

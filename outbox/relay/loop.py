@@ -35,7 +35,7 @@ from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import moves
-from outbox.telemetry import Observer, RoundFailed, StandBy, WaitedInVain
+from outbox.telemetry import Observer, ReplicaWaitTimedOut, RoundFailed, StandBy
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
 from outbox.transport.capabilities import warn_if_undeclared
@@ -61,7 +61,7 @@ class Relay:
         observer: Receives the measurements of `outbox.telemetry`.
 
     Attributes:
-        pulses: Heartbeats for `outbox.telemetry.health`.
+        heartbeats: The heartbeat by loop name, for `outbox.telemetry.health`. `pulses` is an alias.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Relay:
     ) -> None:
         self._context = context = RelayContext(settings, transport, observer)
         warn_if_undeclared(context.transport, _log)
-        self.pulses = {"relay": context.heartbeat}
+        self.heartbeats = self.pulses = {"relay": context.heartbeat}
         self._lease = PublisherLease(context)
         self._streams = streams = Streams(context)
         self._failures = failures = StreamFailures(context)
@@ -171,7 +171,7 @@ class Relay:
         except BaseException as error:
             self._loaded = False
             if isinstance(error, NotYetSafe):
-                self._context.observe(WaitedInVain(error.code))
+                self._context.observe(ReplicaWaitTimedOut(error.code))
             elif code := _error_code(error):
                 self._context.observe(RoundFailed(code))
             raise

@@ -62,7 +62,7 @@ def without_refusal(record: LeaseRecord) -> LeaseRecord:
     return replace(record, refused_by=None, refused_at=None, permanent=False)
 
 
-def judge(here: Database, record: LeaseRecord, lease: Lease | None, now: int, watched_since: int) -> Refusal | None:
+def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int, watched_since: int) -> Refusal | None:
     """Return why `here` may not take or renew the lease, or None if it may.
 
     Args:

@@ -21,6 +21,7 @@ from outbox.telemetry.measurements import (
     Outcomes,
     Paused,
     Published,
+    ReplicaWaitTimedOut,
     RoundFailed,
     Sealed,
     StandBy,
@@ -28,9 +29,10 @@ from outbox.telemetry.measurements import (
     StreamFailed,
     StreamPaused,
     Trimmed,
-    WaitedInVain,
     guarded,
 )
+
+WaitedInVain = ReplicaWaitTimedOut  # released name
 
 __all__ = [
     "LIMITS_SECONDS",
@@ -45,6 +47,7 @@ __all__ = [
     "Outcomes",
     "Paused",
     "Published",
+    "ReplicaWaitTimedOut",
     "RoundFailed",
     "Sealed",
     "StandBy",

@@ -73,7 +73,7 @@ class StreamFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class WaitedInVain:
+class ReplicaWaitTimedOut:
     """Redis did not confirm the durability set by OUTBOX_WAIT_… in time. Publishing stops until it does."""
 
     code: str
@@ -190,7 +190,7 @@ Measurement = (
     Sealed
     | Published
     | StreamFailed
-    | WaitedInVain
+    | ReplicaWaitTimedOut
     | StreamBehind
     | StreamPaused
     | Trimmed

@@ -230,7 +230,7 @@ def ignores_epochs() -> None:
 
 def ignores_lease() -> None:
     """Take the publisher lease from any other database."""
-    _patch(succession, "judge", lambda *_: None)
+    _patch(succession, "classify", lambda *_: None)
 
 
 def ignores_deletions() -> None:

@@ -80,6 +80,18 @@ def test_exported_and_documented_names_are_listed():
     assert {name for name in names - API.keys() if name.replace(":", ".") not in submodules} == set()
 
 
+@pytest.mark.parametrize(
+    ("module", "released", "current"),
+    [
+        ("consumer.dead_letters", "Chosen", "SelectedDeadLetters"),
+        ("consumer.dead_letters", "Kept", "SkipReason"),
+        ("outbox.telemetry", "WaitedInVain", "ReplicaWaitTimedOut"),
+    ],
+)
+def test_renamed_class_keeps_its_released_name(module, released, current):
+    assert pkgutil.resolve_name(f"{module}:{released}") is pkgutil.resolve_name(f"{module}:{current}")
+
+
 def test_released_loggers_exist(sources):
     assert set(NAMES["loggers"]) <= set(re.findall(r'getLogger\("([\w.]+)"\)', "".join(sources)))
 

@@ -70,7 +70,7 @@ class QueueClaims:
                 )
         return requeued
 
-    def held_by(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
+    def owned_by(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         """Return up to `count` jobs that `consumer` holds."""
         jobs, _, _ = self._scripts.on_queue(
             stream, CLAIM, "left", self._claim_ms, count, self._history_size, group, consumer, ""

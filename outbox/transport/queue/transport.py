@@ -219,7 +219,7 @@ class ListTransport(RelayedTransport):
         return self._claims.update("keep", consumer, consumer, [(d, "") for d in deliveries])
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
-        return self._claims.held_by(group, consumer, stream, count)
+        return self._claims.owned_by(group, consumer, stream, count)
 
     def inherit(self, group: str, consumer: str, late: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         return self._claims.update("keep", consumer, late, [(d, d.count) for d in deliveries], include_failed=False)

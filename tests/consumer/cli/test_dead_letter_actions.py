@@ -18,7 +18,7 @@ import psycopg
 import pytest
 
 from consumer.ledger import Operations, Selection
-from consumer.operations.dead_letters import Kept, Progress, choose, discard, requeue
+from consumer.operations.dead_letters import Progress, SkipReason, choose, discard, requeue
 from tests.support import forkserver
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands, ids
 from tests.support.waiting import eventually
@@ -162,7 +162,7 @@ def test_requeue_waits_for_a_concurrent_insert_of_a_purged_ledger_row(
         eventually(lambda: cli.all("SELECT FROM pg_locks WHERE NOT granted AND pid = %s", ours.info.backend_pid))
         other.commit()
         thread.join(60)
-        assert seen[-1].kept == {Kept.DONE: 1}
+        assert seen[-1].kept == {SkipReason.DONE: 1}
     assert cli.outcome(events[1]) == "applied"
     assert cli.waiting() == [events[0], events[2]]
 
@@ -195,7 +195,7 @@ def test_concurrent_operators_and_workers_leave_each_event_in_one_table(cli: Dea
 
     def requeue_all(connection: psycopg.Connection[Any]) -> None:
         for progress in requeue(connection, operations, choose(connection, operations, Selection())):
-            assert progress.kept.keys() <= {Kept.GONE, Kept.BUSY}
+            assert progress.kept.keys() <= {SkipReason.GONE, SkipReason.BUSY}
 
     actions = [discard_some, dead_letter, requeue_all, requeue_all]
     with ExitStack() as stack, ThreadPoolExecutor(len(actions)) as pool:

@@ -48,7 +48,7 @@ def test_event_is_applied_once(harness: RelayHarness, partitioned: bool) -> None
     assert ledger_rows(harness) == 1
     chosen = dead_letters.choose(harness.db, operations, Selection())
     *_, progress = dead_letters.requeue(harness.db, operations, chosen)
-    assert (progress.done, progress.kept) == (1, {dead_letters.Kept.DONE: 1})
+    assert (progress.done, progress.kept) == (1, {dead_letters.SkipReason.DONE: 1})
     processor.process(processor.gateway.lease(10, 10)[0])
     assert sorted(applied) == sorted(ids)
     list(dead_letters.discard(harness.db, operations, chosen))

@@ -98,7 +98,7 @@ def test_health_recovers_when_idle_streams_are_fixed_or_removed(harness: RelayHa
     relay = harness.relay(trim_seconds=0.01)
 
     def why() -> str:
-        return relay.pulses["relay"].check("relay", standstill_seconds=60).why
+        return relay.heartbeats["relay"].check("relay", standstill_seconds=60).why
 
     running = threading.Thread(target=relay.run)
     running.start()
@@ -129,9 +129,9 @@ def test_health_recovers_when_inspection_succeeds(harness: RelayHarness, monkeyp
     try:
         eventually(lambda: harness.length() == 1)
         refuses.set()
-        eventually(lambda: "NOPERM" in relay.pulses["relay"].check("relay", standstill_seconds=60).why)
+        eventually(lambda: "NOPERM" in relay.heartbeats["relay"].check("relay", standstill_seconds=60).why)
         refuses.clear()
-        eventually(lambda: not relay.pulses["relay"].check("relay", standstill_seconds=60).why)
+        eventually(lambda: not relay.heartbeats["relay"].check("relay", standstill_seconds=60).why)
     finally:
         relay.stop()
         running.join()

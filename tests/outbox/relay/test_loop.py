@@ -17,7 +17,7 @@ import redis
 from outbox.embedded import ValkeyServer
 from outbox.errors import NotYetSafe, SchemaError, TransportUnavailable
 from outbox.relay import Counts, Relay
-from outbox.telemetry import Measurement, Published, RoundFailed, StandBy, WaitedInVain
+from outbox.telemetry import Measurement, Published, ReplicaWaitTimedOut, RoundFailed, StandBy
 from tests.support.relay_groups import assert_all_applied
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
@@ -180,7 +180,7 @@ def test_o_30_nothing_counts_as_published_while_redis_is_unavailable(
 @pytest.mark.parametrize(
     ("error", "measured"),
     [
-        (NotYetSafe("replicas: 0 of 1", "WAIT"), WaitedInVain("WAIT")),
+        (NotYetSafe("replicas: 0 of 1", "WAIT"), ReplicaWaitTimedOut("WAIT")),
         (TransportUnavailable("gone", "LOADING"), RoundFailed("LOADING")),
     ],
 )
@@ -193,7 +193,7 @@ def test_failed_iteration_is_measured(
     harness.write()
     with pytest.raises(type(error)):
         relay.run_once()
-    assert [m for m in seen if isinstance(m, WaitedInVain | RoundFailed)] == [measured]
+    assert [m for m in seen if isinstance(m, ReplicaWaitTimedOut | RoundFailed)] == [measured]
 
 
 def test_an_outbox_without_tables_is_refused(empty_database_url: str, redis_url: str) -> None:

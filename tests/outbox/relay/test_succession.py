@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from outbox.relay.succession import judge
+from outbox.relay.succession import classify
 from outbox.store.leases import Database, LeaseRecord
 from outbox.transport.redis.lease import Lease
 
@@ -52,12 +52,12 @@ CASES = {
 
 @pytest.mark.parametrize(("here", "record", "lease", "reason"), CASES.values(), ids=CASES)
 def test_verdict(here: Database, record: LeaseRecord, lease: Lease | None, reason: str | None) -> None:
-    refusal = judge(here, record, lease, NOW, watched_since=0)
+    refusal = classify(here, record, lease, NOW, watched_since=0)
     assert (refusal and refusal.reason) == reason
 
 
 @pytest.mark.parametrize("lease", [held(100 * SECOND), None])
 def test_silence_during_a_redis_outage_does_not_count(lease: Lease | None) -> None:
     record = branched(HOUR, 105 * SECOND)
-    assert judge(DUMP, record, lease, NOW, watched_since=NOW - SECOND)
-    assert not judge(DUMP, record, lease, NOW, watched_since=NOW - 60 * SECOND)
+    assert classify(DUMP, record, lease, NOW, watched_since=NOW - SECOND)
+    assert not classify(DUMP, record, lease, NOW, watched_since=NOW - 60 * SECOND)

@@ -17,7 +17,7 @@ import redis
 
 from outbox.embedded import ValkeyServer
 from outbox.errors import NotYetSafe, SettingsError, TransportUnavailable
-from outbox.telemetry import WaitedInVain
+from outbox.telemetry import ReplicaWaitTimedOut
 from outbox.transport import StreamTransport, Wait
 from tests.support import forkserver
 from tests.support.proxy import port_of
@@ -80,7 +80,7 @@ def test_publishing_waits_for_the_replica(harness: RelayHarness, pair: tuple[Val
     with pytest.raises(NotYetSafe):  # applies even to a connection without writes
         another.run_once()
     assert harness.ids() == ids, "nothing is published or republished"
-    assert [found.code for found in seen if isinstance(found, WaitedInVain)] == ["WAIT"] * 3
+    assert [found.code for found in seen if isinstance(found, ReplicaWaitTimedOut)] == ["WAIT"] * 3
     replica.resume()
     eventually(lambda: drain(relay), ignoring=(TransportUnavailable,))
     assert harness.ids() == ids + later
