@@ -8,10 +8,10 @@ WORKERS ?= --numprocesses=4 --dist=loadgroup
 READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve pictures reference bench bench-full behaviour bench-publish bench-guard soak fire crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs fire crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
-	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(READY): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required; select it with: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 1; }
@@ -51,8 +51,8 @@ check: lint types test  ## run lint, types and test
 reference: $(READY)  ## regenerate the reference pages from the source
 	@$(BIN)/python -m docs.site.reference
 
-pictures: $(READY)  ## retake the dashboard screenshots with Chromium
-	@DASHBOARD_PICTURES=docs/images $(BIN)/python -m pytest -q -m long tests/consumer/dashboard -k pictures
+screenshots: $(READY)  ## retake the dashboard screenshots with Chromium
+	@DASHBOARD_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q -m long tests/consumer/dashboard -k screenshots
 
 docs: export NO_MKDOCS_2_WARNING = 1
 docs: $(READY)  ## build the documentation in build/site; warnings are errors
@@ -71,7 +71,7 @@ bench: $(READY)  ## compare speed with hand-written code; writes benchmarks/resu
 bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (1 hour)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
-behaviour: $(READY)  ## compare failure behaviour with other outbox libraries (10 minutes)
+bench-failures: $(READY)  ## compare failure behaviour with other outbox libraries (10 minutes)
 	@$(BIN)/python -m benchmarks.behaviour $(ARGS)
 
 bench-publish: $(READY)  ## update the plots and tables in the documentation; ARGS names other result files
@@ -85,7 +85,7 @@ SECONDS ?= 60
 soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.soak $(SECONDS) $(ARGS)
 
-fire: $(READY)  ## kill job producers, relays and workers at random: make fire SECONDS=60 ARGS=--cluster
+soak-jobs: $(READY)  ## kill job producers, relays and workers at random: make soak-jobs SECONDS=60 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.fire $(SECONDS) $(ARGS)
 
 models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
@@ -106,6 +106,11 @@ matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python an
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage
 	@$(BIN)/python -m tests.proof.mutants $(ARGS)
+
+# Aliases, which `make help` omits.
+behaviour: bench-failures
+fire: soak-jobs
+pictures: screenshots
 
 clean:  ## remove the virtual environment and caches
 	@rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

@@ -1,4 +1,4 @@
-"""Compare how outbox libraries behave under failure (``make behaviour``).
+"""Compare how outbox libraries behave under failure (``make bench-failures``).
 
 Each scenario kills real processes or empties a real server, then checks the wallet balances. Libraries run with their
 defaults, because throughput tuning can weaken crash safety. Only Redis timeouts are shortened, by ageing pending

@@ -256,7 +256,7 @@ def public_modules() -> Iterator[str]:
 
 
 def behaviour(part: str) -> Iterator[str]:
-    """Render the scenarios of `make behaviour`, or each library's results."""
+    """Render the scenarios of `make bench-failures`, or each library's results."""
     found = json.loads((ROOT / "benchmarks/behaviour.json").read_text())
     if part == "rows":
         yield from (f"* **{row}.** {how}." for row, how in found["rows"].items())

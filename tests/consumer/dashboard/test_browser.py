@@ -1,6 +1,6 @@
 """The dashboard in a browser: layout, contrast, live refresh, keyboard use and use without JavaScript.
 
-``make pictures`` writes the documentation's screenshots to the directory named by DASHBOARD_PICTURES.
+``make screenshots`` writes the documentation's screenshots to the directory named by DASHBOARD_SCREENSHOTS.
 """
 
 from __future__ import annotations
@@ -210,10 +210,10 @@ def test_dead_letter_is_requeued_by_keyboard(
     assert failure_counts(dead_letters) == {"dead": 2, "waiting": 1}
 
 
-if "DASHBOARD_PICTURES" in os.environ:  # takes screenshots and asserts nothing
+if "DASHBOARD_SCREENSHOTS" in os.environ:  # takes screenshots and asserts nothing
 
-    def test_pictures(browser: Browser, example_url: str) -> None:
-        folder = Path(os.environ["DASHBOARD_PICTURES"])
+    def test_screenshots(browser: Browser, example_url: str) -> None:
+        folder = Path(os.environ["DASHBOARD_SCREENSHOTS"])
         for name, path, options in (
             ("overview", "/", {}),
             ("letters", "/dead/wallet/", {}),

@@ -1,4 +1,4 @@
-"""Kill job producers, workers and relays at random under load: ``make fire SECONDS=60``.
+"""Kill job producers, workers and relays at random under load: ``make soak-jobs SECONDS=60``.
 
 Two producers record jobs and two enqueue them, with delays, priorities, LIFO order and duplicate IDs. There is no
 separate scheduler: each worker promotes due jobs in its own queue and reclaims expired claims in all queues. Idle
