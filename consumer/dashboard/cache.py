@@ -92,7 +92,7 @@ class CachedQuery(Generic[T]):
 
 
 class History:
-    """Recent samples for sparklines, held in memory.
+    """Recent samples for sparklines, kept in memory.
 
     Args:
         points: Samples retained per series.

@@ -26,7 +26,7 @@ class Order(enum.Enum):
     LATEST = "latest"
     #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
     #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An
-    #: early event is parked until the gap closes.
+    #: early event is parked until the missing versions arrive.
     NEXT = "next"
 
 

@@ -36,7 +36,7 @@ class SkipReason(enum.StrEnum):
     CUT = "cut"  # stored truncated
     DONE = "done"  # its event was applied, or a newer one was
     WAITING = "waiting"  # its event is already scheduled for retry
-    BUSY = "busy"  # another transaction holds its ledger row
+    BUSY = "busy"  # another transaction has locked its ledger row
     GONE = "gone"  # requeued, deleted or locked by another transaction
 
 
@@ -50,7 +50,7 @@ class SelectedDeadLetters:
 
     Attributes:
         kinds: Up to 20 (reason, type, count) tuples, most frequent first.
-        held_back: Number of later events of the same keys that are parked on a version gap.
+        held_back: Number of later events of the same keys that wait for a missing version.
     """
 
     kinds: list[tuple[str, str | None, int]]
@@ -104,7 +104,7 @@ def choose(
 
     Args:
         connection: In autocommit mode.
-        by_version: Sort each key by version, so that its first event can skip a gap.
+        by_version: Sort each key by version, so that its first event can skip missing versions.
     """
     with read_only_snapshot(connection):
         kinds, held_back = (

@@ -77,12 +77,12 @@ class MemoryRetries:
             self.woken.discard(row.id)
 
     def wake_successors(self, _: object, reached: Mapping[Entity, int], _limit: int) -> None:
-        gaps = {
+        parked = {
             (retry.event.topic, retry.event.key, retry.event.version): row_id
             for row_id, retry in self.scheduled.items() if retry.reason == "gap" and retry.event
         }  # fmt: skip
         for entity, version in reached.items():
-            while (row_id := gaps.get((entity.topic, entity.key, version := version + 1))) is not None:
+            while (row_id := parked.get((entity.topic, entity.key, version := version + 1))) is not None:
                 self.woken.add(row_id)
 
     def wake_types(self, consumer: Consumer) -> list[int]:

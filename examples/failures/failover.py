@@ -22,7 +22,7 @@ def naive_failover(sandbox: Sandbox) -> str:
 
 
 def outbox_failover(sandbox: Sandbox) -> str:
-    """The new primary has an older publish checkpoint, and the relay republishes from there."""
+    """The new primary has an older publish marker, and the relay republishes from there."""
     primary, replica = sandbox.start(repl_diskless_sync_delay="0"), sandbox.start()
     system, promoted = sandbox.system_on(primary), sandbox.system_on(replica)
     with system.relay() as publish:

@@ -94,7 +94,7 @@ def naive_power_cut(sandbox: Sandbox) -> str:
 
 
 def outbox_power_cut(sandbox: Sandbox) -> str:
-    """The publish checkpoint reverts with the stream, and the relay republishes from there."""
+    """The publish marker reverts with the stream, and the relay republishes from there."""
     server = sandbox.start(**EVERYSEC)
     system = sandbox.system_on(server)
     with system.relay() as publish:

@@ -125,7 +125,7 @@ def _partitions(connection: Connection, store: Store, settings: RelaySettings) -
     limit = MOVED_ROWS + 1
     with read_only_transaction(connection):
         ahead, (_, newest) = store.partitions.positions_ahead(connection), store.events.positions(connection)
-        held = store.partitions.rows_in_default(connection, limit)
+        in_default = store.partitions.rows_in_default(connection, limit)
         present = store.partitions.all(connection)
     yield from partitions(present, settings.schema_name, "outbox")
     if not newest:
@@ -139,15 +139,15 @@ def _partitions(connection: Connection, store: Store, settings: RelaySettings) -
         )
     else:
         yield ok("partitions-ahead", f"the outbox partitions have capacity for {format_count(ahead, 'more event')}")
-    if held:
-        shown = f"more than {MOVED_ROWS}" if held == limit else str(held)
+    if in_default:
+        shown = f"more than {MOVED_ROWS}" if in_default == limit else str(in_default)
         yield warning(
             "default-partition",
             f"{shown} events are in outbox_default",
             "No events are lost. The relay moves up to 10,000 rows into each partition that it creates. Larger "
             "ranges are deleted row by row after OUTBOX_RETENTION_SECONDS. Check the partitions-ahead finding.",
         )
-    elif held is not None:
+    elif in_default is not None:
         yield ok("default-partition", "outbox_default is empty")
 
 

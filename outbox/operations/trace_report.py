@@ -55,7 +55,7 @@ class GroupTrace:
     Attributes:
         state: ``undelivered``, ``pending`` (delivered but not acknowledged), ``acknowledged``, ``skipped`` (trimmed
             before the consumer first started) or ``unknown``.
-        by: The process that has held the pending delivery for `seconds`, after `count` deliveries.
+        by: The process that has owned the pending delivery for `seconds`, after `count` deliveries.
         gap: For ``skipped``, the gap that contains the event.
     """
 

@@ -45,7 +45,7 @@ _log = logging.getLogger("outbox.relay")
 T = TypeVar("T")
 
 #: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
-#: to the gap between events.
+#: to the time between events.
 _POLL_FRACTION = 0.1
 
 #: Batches sealed while the previous ones are being published. They are then sent together.

@@ -178,7 +178,7 @@ def _start_publish_span(tracer: Tracer, stream: str, runs: Sequence[Run]) -> Spa
 
     columns = [dict(zip(run.names, run.columns, strict=True)) for run in runs if len(run)]
     if not columns:
-        return None  # only the publish checkpoint advances
+        return None  # only the publish marker advances
     contexts: list[_Context] = []
     for run in columns:
         absent = [None] * len(run["id"])

@@ -2,7 +2,7 @@
 
 A transport is a fast copy of the outbox that may lose data at any time. It guarantees only the following:
 
-* `publish` is a compare-and-set: a part is added only if the stream's marker (publish checkpoint) is the expected one,
+* `publish` is a compare-and-set: a part is added only if the stream's publish marker is the expected one,
   and the marker advances only once all of it is there. A stream that loses entries also loses its marker or reverts to
   an older one.
 * An entry that a group has read is pending until acknowledged, and other workers can claim it meanwhile.

@@ -21,7 +21,7 @@ READ_BYTES: Final = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """The publish checkpoint: the last batch published to a stream.
+    """The publish marker: the last batch published to a stream.
 
     A restored database reuses batch numbers; `token` distinguishes such batches.
     """
@@ -183,7 +183,7 @@ class JobState:
         added_at: Time the job was enqueued.
         due_at: Scheduled time, or None to run immediately.
         count: Number of times the job was started.
-        by: The process that holds or last held the claim.
+        by: The process that owns or last owned the job.
         deadline: Time the claim expires unless renewed.
         fields: As in `Delivery`, without ``data`` once the job has finished.
     """

@@ -1,4 +1,4 @@
--- Prepended to publish.lua and inspect.lua. Reads the stream's state and validates its marker (publish checkpoint).
+-- Prepended to publish.lua and inspect.lua. Reads the stream's state and validates its publish marker.
 --
 -- KEYS[1]  stream   the event stream
 -- KEYS[2]  hash     its marker and metadata:
