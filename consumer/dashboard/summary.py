@@ -115,7 +115,7 @@ class Stage:
         rate: Events per second, or None if not yet known or not measured.
     """
 
-    name: Literal["outbox", "batches", "streams", "consumers", "failures"]
+    name: Literal["outbox", "unpublished", "streams", "consumers", "failures"]
     count: int | None
     level: Literal["ok", "warning", "error"]
     caption: str
@@ -127,7 +127,7 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
     overview, rates = snapshot.found, snapshot.rates
     return [
         _outbox_stage(overview, rates.recorded if rates else None),
-        _batches_stage(overview.status),
+        _unpublished_stage(overview.status),
         _streams_stage(overview.status, rates.published if rates else None),
         _consumers_stage(overview, sum(rates.applied.values()) if rates else None),
         _failures_stage(overview),
@@ -140,16 +140,16 @@ def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
     return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
 
 
-def _batches_stage(status: Status) -> Stage:
+def _unpublished_stage(status: Status) -> Stage:
     count = sum_known(stream.unpublished for stream in status.streams)
     paused = any(stream.paused for stream in status.streams)
     if count is None:
         caption = "unknown: Redis is unavailable"
     elif count:
-        caption = "unpublished events, paused" if paused else "unpublished events"
+        caption = "awaiting Redis, paused" if paused else "awaiting Redis"
     else:
-        caption = "all published"
-    return Stage("batches", count, "error" if status.redis_error or paused else "ok", caption)
+        caption = "none awaiting Redis"
+    return Stage("unpublished", count, "error" if status.redis_error or paused else "ok", caption)
 
 
 def _streams_stage(status: Status, rate: float | None) -> Stage:

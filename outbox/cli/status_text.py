@@ -35,7 +35,7 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
     if found.memory_share is not None:
         memory = f"{found.memory_share:.0%} used"
     relays = "?" if found.relays is None else found.relays
-    yield f"relays {relays} · epoch {found.epoch} · batch {found.batch} · Redis memory: {memory}"
+    yield f"relays {relays} · epoch {found.epoch} · Redis memory: {memory}"
     if found.redis_error:
         yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
@@ -66,12 +66,11 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
 def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
     state = f"  PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
     if redis_error and stream.error == redis_error:
-        yield f"stream {stream.stream}  batch ? of {stream.batch}{state}"
+        yield f"stream {stream.stream}  ? entries{state}"
     else:
         state += "  UNUSABLE" if stream.error else ""
         entries = "1 entry" if stream.entries == 1 else f"{stream.entries:,} entries"
-        newest = "-" if stream.published_batch is None else stream.published_batch
-        yield f"stream {stream.stream}  {entries}, batch {newest} of {stream.batch}{state}"
+        yield f"stream {stream.stream}  {entries}{state}"
     if stream.unpublished:
         yield f"  {format_count(stream.unpublished, 'event')} not published{_oldest(stream.unpublished_seconds)}"
     if stream.missing:

@@ -96,7 +96,6 @@ class Screen:
             f"outbox {self.schema}",
             time.strftime("%H:%M:%S"),
             f"relays {'?' if status.relays is None else status.relays}",
-            f"batch {status.batch:,}",
             f"{unsealed(last.found):,} awaiting a relay",
         ]
         if status.memory_share is not None:

@@ -177,7 +177,7 @@ def history() -> History:
         wave = 1 + 0.4 * math.sin(n / 9) + 0.25 * math.sin(n * 1.7) + 0.1 * math.sin(n * 4.1)
         numbers = {
             "outbox": 42 * wave,
-            "batches": 0,
+            "unpublished": 0,
             "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
             "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave,
             "failures": 14 + max(0, n - 98) * 52 / 19,

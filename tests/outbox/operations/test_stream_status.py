@@ -71,7 +71,7 @@ def test_status_without_redis_reports_postgresql_data(harness: RelayHarness) -> 
     shown = command(harness, "status", REDIS_URL="redis://127.0.0.1:1/0")
     assert shown.exit_code == 0, shown.stderr
     assert shown.stdout.startswith("FAIL  redis-unavailable")
-    assert f"stream {TOPIC}  batch ? of 3" in shown.stdout
+    assert f"stream {TOPIC}  ? entries" in shown.stdout
     assert re.search(
         rf"group {GROUP}: 25 not acknowledged \(oldest \d+\.\d s\), \? undelivered, \? pending", shown.stdout
     )
