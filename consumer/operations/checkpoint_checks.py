@@ -7,7 +7,7 @@ from contextlib import closing
 
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.settings import ConsumerSettings
-from consumer.worker.takeover import Comparison
+from consumer.worker.restores.takeover import Comparison
 from outbox.doctor import Finding, connect, error, ok, warning
 from outbox.errors import TransportError
 from outbox.transport import Router

@@ -7,15 +7,17 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Final
 
+import psycopg
 import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
-from consumer.processing.child_processes import exit_after, exit_now
-from consumer.processing.direct_jobs import DirectCaller, skip_duplicates
+from consumer.processing.calls.direct_jobs import DirectCaller
+from consumer.processing.calls.invocation import check_thread
+from consumer.processing.containment.child_processes import exit_after, exit_now
+from consumer.processing.errors import unavailable
 from consumer.processing.gateway import Gateway
-from consumer.processing.invocation import check_thread
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
@@ -146,9 +148,19 @@ class Processor:
             self.direct.call(item, self._starting)
 
     def skip_duplicates(self, items: Sequence[Item]) -> None:
-        """See `consumer.processing.direct_jobs.skip_duplicates`."""
-        if items:
-            skip_duplicates(items, self._transactions)
+        """Mark as DUPLICATE each job that the ledger shows as finished, cancelled or scheduled elsewhere."""
+        if not (ids := {item: item.event.id for item in items if item.event}):
+            return
+        with closing(self._transactions):
+            try:
+                stored = self._transactions.barrier(list(ids.values()))  # a row that it finds is then durable
+            except psycopg.Error as error:
+                self._transactions.disconnect()
+                raise unavailable(error) from error
+        for item, event_id in ids.items():
+            outcome = stored.get(event_id)
+            if outcome and not (item.leased_retry and outcome == "waiting"):
+                item.outcome, item.ledger_outcome = Outcome.DUPLICATE, outcome
 
     def for_another_thread(self, starting: Callable[[Sequence[Item]], None]) -> Processor:
         """Return a processor that uses its own connection, and shares the log limits of this one."""

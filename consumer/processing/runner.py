@@ -25,7 +25,7 @@ from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
-from consumer.processing.invocation import Invocation
+from consumer.processing.calls.invocation import Invocation
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.key_order import StoppedKeys, set_aside

@@ -24,14 +24,14 @@ from consumer.ledger import ClaimResult, Connection, Ledger
 from consumer.ledger.processed import Claim
 from consumer.ledger.session import is_changed, limit_statements, set_local
 from consumer.ledger.statements import execute
-from consumer.processing import timeouts
 from consumer.processing.bookkeeping import LockWait
-from consumer.processing.django_orm import Aliases, AliasFinder
-from consumer.processing.engine_settings import EngineSettings, read_engine_settings
+from consumer.processing.calls.invocation import Invocation
+from consumer.processing.containment import timeouts
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
-from consumer.processing.invocation import Invocation
 from consumer.processing.pipeline import Pipeline, Statement
 from consumer.processing.planning import Unit
+from consumer.processing.session.django_orm import Aliases, AliasFinder
+from consumer.processing.session.engine_settings import EngineSettings, read_engine_settings
 from outbox.errors import DatabaseUnavailable, SettingsError
 
 _BEGIN_READ_COMMITTED = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")

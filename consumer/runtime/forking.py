@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Final, NoReturn
 
-from consumer.processing.child_processes import exit_after
+from consumer.processing.containment.child_processes import exit_after
 from consumer.runtime.shutdown import run_exit_handlers
 from outbox.errors import OutboxError
 from outbox.telemetry.logs import print_error, print_exception

@@ -6,7 +6,7 @@ import logging
 import threading
 
 from consumer.handlers import Consumer
-from consumer.processing.event_loop import selected_loop
+from consumer.processing.aio.event_loop import selected_loop
 from consumer.runtime.shutdown import try_release
 from consumer.runtime.threads import with_unique_name
 from consumer.settings import ConsumerSettings

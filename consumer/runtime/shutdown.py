@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from consumer.processing.child_processes import exit_after, exit_now
-from consumer.processing.lifespan import end_lifespans
+from consumer.processing.calls.lifespan import end_lifespans
+from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
 

@@ -24,7 +24,7 @@ from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.slots import ConsumerSlot, allocate_slots, record_crash
 from consumer.settings import ConsumerSettings
-from consumer.worker.shared_state import WorkerState
+from consumer.worker.crashes.shared_state import WorkerState
 from outbox.postgres import schema as schemas
 from outbox.telemetry.endpoint import MetricsRenderer
 

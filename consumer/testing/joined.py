@@ -11,7 +11,7 @@ import sqlalchemy
 from consumer.handlers import Consumer, Registered
 from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.statements import ApplicationConnection
-from consumer.processing.invocation import Invocation
+from consumer.processing.calls.invocation import Invocation
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import active_scope
 from consumer.processing.joined.drivers import Driver

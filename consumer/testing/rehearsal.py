@@ -13,8 +13,8 @@ from consumer.handlers.validation import is_database
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
-from consumer.processing.invocation import check_thread
-from consumer.processing.lifespan import LifespanUser
+from consumer.processing.calls.invocation import check_thread
+from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner

@@ -16,12 +16,12 @@ import sqlalchemy
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from consumer.handlers import Execute, Registered
-from consumer.processing.django_orm import AliasFinder
+from consumer.processing.calls.invocation import Invocation, execute
 from consumer.processing.errors import brief
-from consumer.processing.guard import ENDED
-from consumer.processing.invocation import Invocation, execute
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.planning import Unit
+from consumer.processing.session.django_orm import AliasFinder
+from consumer.processing.session.guard import ENDED
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import capture_events
 from outbox.envelope import (

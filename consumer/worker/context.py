@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from consumer.handlers import Consumer
 from consumer.processing.gateway import Gateway
 from consumer.settings import ConsumerSettings
-from consumer.worker.isolation import SuspectLock
-from consumer.worker.shared_state import WorkerState
+from consumer.worker.crashes.isolation import SuspectLock
+from consumer.worker.crashes.shared_state import WorkerState
 from outbox.retry import Stop
 from outbox.telemetry import Observer
 from outbox.transport import Transport

@@ -20,8 +20,8 @@ from dataclasses import replace
 
 from consumer.ledger import LeasedRetry
 from consumer.processing.outcomes import DUPLICATE, HELD, STALE, Item
-from consumer.worker.checkpoints import Checkpointer
 from consumer.worker.context import WorkerContext
+from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.errors import TransportError
 from outbox.transport import Delivery, Settled
 

@@ -19,29 +19,29 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
-from consumer.processing.event_loop import HandlerLoop, selected_loop
+from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
+from consumer.processing.calls.invocation import close_thread
+from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.gateway import Gateway
-from consumer.processing.invocation import close_thread
-from consumer.processing.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
-from consumer.worker.checkpoints import CHECKS, Checkpointer
-from consumer.worker.concurrent.dispatcher import Dispatcher
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
-from consumer.worker.crash_recovery import CrashRecovery
+from consumer.worker.crashes.isolation import SuspectLock
+from consumer.worker.crashes.recovery import CrashRecovery
+from consumer.worker.crashes.shared_state import CrashRecord, WorkerState
 from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
-from consumer.worker.fetcher import Fetcher
-from consumer.worker.gaps import GapTracker
-from consumer.worker.isolation import SuspectLock
-from consumer.worker.lanes import LaneOwnership
-from consumer.worker.limits import FailureLimits
+from consumer.worker.fetching.fetcher import Fetcher
+from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
-from consumer.worker.progress import ProgressReporter
+from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.renewal import Renewal
-from consumer.worker.serial import SerialRunner
-from consumer.worker.shared_state import CrashRecord, WorkerState
+from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
+from consumer.worker.restores.gaps import GapTracker
+from consumer.worker.running.dispatcher import Dispatcher
+from consumer.worker.running.progress import ProgressReporter
+from consumer.worker.running.serial import SerialRunner
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.retry import Stop, is_database_unavailable, retry_until_done

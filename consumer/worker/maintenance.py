@@ -14,7 +14,7 @@ from consumer.ledger import Connection
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
-from consumer.worker.gaps import GapTracker, register_new_topics
+from consumer.worker.restores.gaps import GapTracker, register_new_topics
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers

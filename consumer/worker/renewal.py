@@ -10,10 +10,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from consumer.worker.checkpoints import CHECKS, Checkpointer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import RUNNING, UNSTARTED, Deliveries
-from consumer.worker.lanes import LaneOwnership
+from consumer.worker.key_order.lanes import LaneOwnership
+from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.scheduler import Scheduler
 

@@ -5,7 +5,7 @@ restart would not help it. A loop without a recent heartbeat is stalled (``stand
 a lock or a dead connection. A handler may take any time while its process responds; a worker that has only slow
 handlers running also ``waits``.
 
-Heartbeats are written without locking to memory that another process may read (see `consumer.worker.shared_state`).
+Heartbeats are written without locking to memory that another process may read (`consumer.worker.crashes`).
 """
 
 from __future__ import annotations

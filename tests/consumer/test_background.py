@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from consumer import Consumer, Envelope, Retry
 from consumer.background import BackgroundServices
-from consumer.processing import timeouts
+from consumer.processing.containment import timeouts
 from consumer.settings import ConsumerSettings
 from outbox import Event, Job, record, record_async
 from outbox.errors import DatabaseUnavailable, SchemaError, SettingsError
@@ -419,7 +419,7 @@ def test_time_out_kills_a_process_that_uvloop_started(shop: Shop) -> None:
 
 @pytest.mark.long
 def test_handler_that_cleans_up_after_the_block_does_not_block_the_loop(shop: Shop, monkeypatch) -> None:
-    monkeypatch.setattr("consumer.processing.event_loop._CANCEL_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.processing.aio.event_loop._CANCEL_SECONDS", 0.05)
     url = sqlalchemy.make_url(shop.urls["database_url"]).set(drivername="postgresql+asyncpg")
     engine, left, returned = create_async_engine(url), asyncio.Event(), threading.Event()
     shop.consumer = Consumer("shop", topics=["orders"], database=engine)

@@ -17,7 +17,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 from consumer import Envelope
-from consumer.processing.lifespan import LifespanUser
+from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7

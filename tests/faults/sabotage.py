@@ -26,8 +26,8 @@ from consumer.processing.runner import Runner
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.checkpoints import Checkpointer
-from consumer.worker.takeover import Comparison
+from consumer.worker.restores.checkpoints import Checkpointer
+from consumer.worker.restores.takeover import Comparison
 from outbox.relay import Relay, loop, sealer, succession
 from outbox.relay.catch_up import CatchUp
 from outbox.relay.epochs import EpochTracker

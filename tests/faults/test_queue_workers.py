@@ -164,7 +164,7 @@ def test_o_39_unrelated_consumer_requeues_orphaned_jobs(queue: QueueHarness, rea
 def test_o_39_worker_that_cannot_fetch_still_requeues_orphaned_jobs(
     pipeline: JobPipeline, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0.05)
     consumer = Consumer("ledger", queues=["accounts"], retry=Retry(first_seconds=60))
 
     @consumer.job("credited")

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from consumer.processing.event_loop import run_on_loop
+from consumer.processing.aio.event_loop import run_on_loop
 from tests.support.differential import SQL, Actor, Application, Log, Step
 
 

@@ -6,7 +6,7 @@ import time
 
 
 class HandlerClock:
-    """Replaces the `time` module in `consumer.processing.timeouts`. It is stopped until `start` is called."""
+    """Replaces the `time` module in `containment.timeouts`. It is stopped until `start` is called."""
 
     sleep = staticmethod(time.sleep)
 

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from consumer import Consumer, Envelope
-from consumer.processing.invocation import Invocation, close_thread
+from consumer.processing.calls.invocation import Invocation, close_thread
 from consumer.processing.transactions import driver_connection
 from outbox.envelope import uuid7
 from outbox.postgres import connections

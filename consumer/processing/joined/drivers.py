@@ -14,7 +14,8 @@ import sqlalchemy
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from consumer.processing import pipeline, timeouts
+from consumer.processing import pipeline
+from consumer.processing.containment import timeouts
 from consumer.processing.joined.greenlets import TaskLock, in_greenlet
 
 _T = TypeVar("_T")

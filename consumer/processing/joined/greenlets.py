@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import sqlalchemy
 
-from consumer.processing.event_loop import handler_loop, is_on_loop, run_on_loop
+from consumer.processing.aio.event_loop import handler_loop, is_on_loop, run_on_loop
 
 _T = TypeVar("_T")
 

@@ -12,17 +12,18 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Execute, Registered
-from consumer.processing import errors, timeouts
-from consumer.processing.async_tasks import OwningCall
-from consumer.processing.calls import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
-from consumer.processing.event_loop import run_on_loop
-from consumer.processing.invocation import execute
+from consumer.processing import errors
+from consumer.processing.aio.event_loop import run_on_loop
+from consumer.processing.aio.tasks import OwningCall
+from consumer.processing.calls.invocation import execute
+from consumer.processing.containment import timeouts
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
-from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.session.other_connections import OtherConnections
+from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 
@@ -31,7 +32,7 @@ _NO_SAVEPOINT = "3B001"
 
 
 class JoinedInvocation:
-    """The counterpart of `consumer.processing.invocation.Invocation`.
+    """The counterpart of `consumer.processing.calls.invocation.Invocation`.
 
     Args:
         engine: The consumer's own engine, with which writes that bypass the application's database are recognized.

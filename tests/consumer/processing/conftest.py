@@ -3,7 +3,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from consumer.processing import timeouts
+from consumer.processing.containment import timeouts
 from consumer.worker import batch_size
 from tests.support.bank import Bank
 from tests.support.handler_clock import HandlerClock

@@ -166,7 +166,7 @@ def pause_reasons(caplog: pytest.LogCaptureFixture) -> list[str | None]:
 def test_dead_letter_limit_pauses_the_consumer(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     for _ in range(20):
         transport.add(TOPIC, entry("bad"))
@@ -190,7 +190,7 @@ def test_dead_letter_limit_pauses_the_consumer(
 def test_dead_letter_limit_ignores_old_rows(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     for kind in ("bad", "bad", "credited"):
         transport.add(TOPIC, entry(kind))
@@ -208,8 +208,8 @@ def test_dead_letter_limit_ignores_old_rows(
 def test_retry_backlog_pauses_reading(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.retries._LEASE_SECONDS", 0.0)
-    monkeypatch.setattr("consumer.worker.limits.LIMITS_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.worker.fetching.retries._LEASE_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0.05)
     transport = MemoryTransport()
     handler = FailingHandler(ValueError())
     for _ in range(30):

@@ -153,7 +153,7 @@ def test_abandoned_lease_is_not_starved(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A killed process held the lease, and other retries are always due."""
-    monkeypatch.setattr("consumer.worker.retries._SUSPECTS_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.fetching.retries._SUSPECTS_SECONDS", 0.0)
     transport = MemoryTransport()
     broken = FailingHandler(ValueError())
     worker = start(fails(broken), transport, batch_size=2)

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Execute
 from consumer.processing.processor import Processor
-from consumer.processing.sessions import HandlerSession
+from consumer.processing.session.sessions import HandlerSession
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Bank, Entry, Note, Wallet, delivery
 
 SQL_STEPS = {

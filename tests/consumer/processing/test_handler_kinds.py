@@ -20,8 +20,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_object_session
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, first_time_async
-from consumer.processing.event_loop import handler_loop
-from consumer.processing.invocation import close_thread
+from consumer.processing.aio.event_loop import handler_loop
+from consumer.processing.calls.invocation import close_thread
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox import Event, record_async
@@ -266,7 +266,7 @@ def test_handler_error_takes_precedence(call: CallHandler) -> None:
 def test_uncancellable_tasks_never_reach_the_next_handler(
     call: CallHandler, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from consumer.processing import async_tasks
+    from consumer.processing.aio import tasks as async_tasks
 
     monkeypatch.setattr(async_tasks, "_CANCEL_SECONDS", 0.05)
     steps: list[int] = []

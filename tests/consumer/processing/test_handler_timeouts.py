@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Retry
-from consumer.processing import timeouts
+from consumer.processing.containment import timeouts
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.runtime.slots import allocate_slots

@@ -22,7 +22,8 @@ from tests.support.paths import ROOT
 _HANGS = """
 import logging, os, sys
 from consumer import Consumer
-from consumer.processing import processor, timeouts
+from consumer.processing import processor
+from consumer.processing.containment import timeouts
 from outbox import schema
 from outbox.transport import Delivery
 from tests.support.handler_clock import HandlerClock

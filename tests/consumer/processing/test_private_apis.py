@@ -13,7 +13,7 @@ from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from consumer.processing.event_loop import has_ready_callbacks
+from consumer.processing.aio.event_loop import has_ready_callbacks
 
 
 def test_psycopg_lock_used_by_driver_lock(database_url: str) -> None:

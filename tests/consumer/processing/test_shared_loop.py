@@ -16,9 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, Envelope
-from consumer.processing import timeouts
-from consumer.processing.event_loop import run_on_loop
-from consumer.processing.invocation import close_thread
+from consumer.processing.aio.event_loop import run_on_loop
+from consumer.processing.calls.invocation import close_thread
+from consumer.processing.containment import timeouts
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal

@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import text
 
 from consumer import Consumer
-from consumer.processing import timeouts
+from consumer.processing.containment import timeouts
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
 from outbox.errors import HandlerTimeout

@@ -17,8 +17,8 @@ import psycopg
 import pytest
 from psycopg.pq import TransactionStatus
 
-from consumer.processing import timeouts
-from consumer.processing.timeouts import HandlerWatchdog, _Interrupt
+from consumer.processing.containment import timeouts
+from consumer.processing.containment.timeouts import HandlerWatchdog, _Interrupt
 from outbox.errors import HandlerTimeout
 from tests.support.handler_clock import HandlerClock
 from tests.support.waiting import eventually

@@ -14,10 +14,10 @@ from sqlalchemy import text
 
 from consumer import Consumer, Envelope, Execute
 from consumer.handlers import Registered
-from consumer.processing import timeouts
-from consumer.processing.event_loop import handler_loop, run_on_loop
+from consumer.processing.aio.event_loop import handler_loop, run_on_loop
+from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
+from consumer.processing.containment import timeouts
 from consumer.processing.outcomes import JobResult
-from consumer.processing.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.testing import Rehearsal
 from outbox import Job
 from outbox.errors import HandlerMisuse, HandlerTimeout, SettingsError

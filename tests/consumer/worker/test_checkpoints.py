@@ -157,7 +157,7 @@ def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own
 @pytest.mark.long
 def test_checkpoints_move_to_a_new_row_regularly(scene, monkeypatch, caplog):
     """Under a long-lived snapshot, each update of a row has to pass all of its old versions."""
-    monkeypatch.setattr("consumer.worker.checkpoints._CHECKPOINTS_PER_WRITER", 2)
+    monkeypatch.setattr("consumer.worker.restores.checkpoints._CHECKPOINTS_PER_WRITER", 2)
     worker = scene.worker()
     for _ in range(4):
         scene.apply(worker, 1)

@@ -13,8 +13,8 @@ from consumer import Consumer, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from consumer.worker.crash_recovery import RecoveredDeliveries, recover
-from consumer.worker.shared_state import CrashRecord
+from consumer.worker.crashes.recovery import RecoveredDeliveries, recover
+from consumer.worker.crashes.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import connections

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from consumer import Consumer, Envelope
-from consumer.processing.event_loop import handler_loop, is_on_loop
+from consumer.processing.aio.event_loop import handler_loop, is_on_loop
 from consumer.testing import Rehearsal
 from consumer.worker import Worker
 from outbox import Event

@@ -224,7 +224,7 @@ def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: Re
 def test_worker_reports_between_groups_of_one_read(
     harness: RelayHarness, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.status_report._REPORT_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.pausing.status_report._REPORT_SECONDS", 0)
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per group
     consumer = Consumer("wallet", topics=[TOPIC])
 

@@ -20,7 +20,10 @@ from consumer.ledger import Ledger, Operations, Selection
 from consumer.operations import dead_letters
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
-from consumer.worker import fetcher, groups, limits, maintenance, progress, reclaim, retries, subscription
+from consumer.worker import groups, maintenance, subscription
+from consumer.worker.fetching import fetcher, reclaim, retries
+from consumer.worker.pausing import limits
+from consumer.worker.running import progress
 from outbox import scheduler
 from outbox.envelope import uuid7
 from tests.proof.models.promises import Delivery, Effects

@@ -25,7 +25,8 @@ _SOURCES = {
         "processed versions retries dead_letters retention actions operations selection session statements "
         "checkpoints gaps"
     ),
-    "consumer/worker/{}.py": "claims checkpoints takeover gaps backfill",
+    "consumer/worker/{}.py": "deliveries renewal",
+    "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill",
     "consumer/processing/{}.py": "runner transactions bookkeeping planning outcomes processor pipeline",
     "outbox/transport/queue/{}.lua": (
         "queue queue_publish queue_claim queue_settle queue_hold queue_group queue_inspect"

@@ -15,7 +15,7 @@ from consumer import Consumer, Envelope, Reject
 from consumer.processing import runner
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import APPLIED, DEAD, RETRY
-from consumer.worker.checkpoints import Checkpointer
+from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
 from tests.consumer.processing.test_barrier import System, create_tables, process_group

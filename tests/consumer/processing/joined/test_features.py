@@ -12,7 +12,7 @@ from sqlalchemy.event import listen
 
 from consumer import Execute, Order, Reject, Retry, RetryLater, first_time
 from consumer.ledger import Ledger
-from consumer.processing import timeouts
+from consumer.processing.containment import timeouts
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Retry, separate_transaction
-from consumer.processing.event_loop import run_on_loop
+from consumer.processing.aio.event_loop import run_on_loop
 from consumer.testing import Rehearsal
 from outbox import Event, record, record_async
 from tests.support.bank import Base, Note, Wallet

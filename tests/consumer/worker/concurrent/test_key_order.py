@@ -7,7 +7,7 @@ import pytest
 from consumer import Reject
 from consumer.ledger.pauses import Pauses
 from consumer.operations import dead_letters
-from consumer.worker import pause
+from consumer.worker.pausing import operator as pause
 from tests.support.concurrency import Gate
 from tests.support.key_order import GROUP, KeyScene
 

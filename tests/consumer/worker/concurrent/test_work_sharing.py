@@ -4,8 +4,8 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.ledger import LeasedRetry
-from consumer.worker.crash_recovery import RecoveredDeliveries, recover
-from consumer.worker.shared_state import WorkerState, crash_records
+from consumer.worker.crashes.recovery import RecoveredDeliveries, recover
+from consumer.worker.crashes.shared_state import WorkerState, crash_records
 from outbox.transport import Delivery, StreamTransport
 from tests.support.waiting import eventually
 

@@ -20,7 +20,7 @@ from consumer.processing.outcomes import HELD
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from consumer.testing.events import stream_fields
-from consumer.worker import retries
+from consumer.worker.fetching import retries
 from outbox import Event
 from outbox.errors import SettingsError
 from outbox.transport import Delivery, replay_stream

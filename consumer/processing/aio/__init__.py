@@ -1,0 +1,6 @@
+"""Async handlers.
+
+* `event_loop`, `calls`: the handlers' event loop, and timeouts on it.
+* `tasks`, `task_ownership`: the tasks that a handler starts.
+* `transaction`, `session`, `savepoints`, `suspension`: a transaction on the consumer's own connection.
+"""

@@ -1,0 +1,77 @@
+"""Jobs whose handler takes no session: check the ledger, call the handler without a connection, record the outcome.
+
+Nothing is written before the call, so a crash before the outcome commits runs the job again (at least once).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+
+from consumer.handlers import Consumer
+from consumer.processing import errors
+from consumer.processing.aio.event_loop import handler_loop
+from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
+from consumer.processing.outcomes import CALLED, Item, cause_of
+from outbox.telemetry.tracing import HandlerSpan, is_traced
+
+#: Called with the items of a handler call when it starts, and with none when it is over.
+CallListener = Callable[[Sequence[Item]], None]
+
+
+class DirectCaller:
+    """Calls such handlers, and leaves each item CALLED or FAILED. Thread-safe.
+
+    Args:
+        overdue: Called from another thread with the item of a handler that cannot be interrupted.
+        request: Returns the application's context for a call.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        overdue: Callable[[Sequence[Item]], None],
+        request: Callable[[], AbstractContextManager[object]],
+    ) -> None:
+        self._consumer, self._overdue, self._request = consumer, overdue, request
+
+    def call(self, item: Item, listener: CallListener) -> None:
+        """Call the handler and wait for it."""
+        assert item.handler is not None
+        assert item.event is not None
+        if item.handler.asynchronous:
+            asyncio.run_coroutine_threadsafe(self.call_async(item, listener), handler_loop()).result()
+            return
+        listener([item])
+        try:
+            with self._span(item), self._request():
+                item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
+        except Exception as error:
+            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+        else:
+            item.advance(CALLED)
+        finally:
+            listener(())
+
+    async def call_async(self, item: Item, listener: CallListener) -> None:
+        """Call an async handler. Runs on the handlers' event loop."""
+        assert item.handler is not None
+        assert item.event is not None
+        listener([item])
+        try:
+            with self._span(item), self._request():
+                overdue = partial(self._overdue, [item])
+                item.result = await call_without_transaction_async(item.handler, item.event, overdue)
+        except Exception as error:
+            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+        else:
+            item.advance(CALLED)
+        finally:
+            listener(())
+
+    def _span(self, item: Item) -> AbstractContextManager[None]:
+        if item.event and is_traced():
+            return HandlerSpan(self._consumer.name, [item.event], errors.for_span)
+        return nullcontext()

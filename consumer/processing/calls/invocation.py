@@ -1,0 +1,223 @@
+"""One handler call inside an open transaction, and the hooks that follow the transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import psycopg
+import sqlalchemy
+
+from consumer.handlers import Consumer, Execute, Registered
+from consumer.processing.aio.event_loop import run_on_loop
+from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
+from consumer.processing.containment import timeouts
+from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.pipeline import Statement
+from consumer.processing.session import sessions
+from consumer.processing.session.django_orm import Aliases, DjangoScope
+from consumer.processing.session.flask_sessions import refuse_lost_work
+from consumer.processing.session.guard import Guard
+from consumer.processing.session.other_connections import OtherConnections
+from consumer.processing.session.text_statements import driver_sql
+from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+_T = TypeVar("_T")
+
+
+class Invocation:
+    """Calls a handler once. The caller then ends the transaction and calls `close`.
+
+    Args:
+        raw: The driver connection under `connection`. Only a `Rehearsal` has one that is not psycopg's.
+        django: The Django databases that join the transaction.
+        may_defer: The caller will send `deferred` with COMMIT.
+    """
+
+    def __init__(
+        self,
+        handler: Registered,
+        connection: sqlalchemy.Connection,
+        raw: Any,
+        django: Aliases | None = None,
+        *,
+        may_defer: bool = False,
+    ) -> None:
+        self._handler, self._connection, self._raw = handler, connection, raw
+        self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
+        self._django = None if django is None else DjangoScope(raw, django)
+        self._session: sessions.HandlerSession | None = None
+        # The time-out and the wrapper must cover the statement.
+        self._may_defer = may_defer and handler.timeout_seconds is None and handler.around is None
+        self._hook_context = contextvars.Context()  # replaced by the call's
+
+    @property
+    def deferred(self) -> Statement | None:
+        """The handler's `Execute`, if it has not been sent."""
+        return self._guard.deferred if self._guard else None
+
+    @property
+    def escaped(self) -> bool:
+        """Whether the handler ended the transaction in SQL, and so may have committed."""
+        return self._guard is not None and self._guard.escaped
+
+    @property
+    def has_after_commit_hooks(self) -> bool:
+        if self._django and self._django.callbacks:
+            return True
+        return self._session is not None and sessions.has_after_commit_hooks(self._session)
+
+    def run(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
+        """Call the handler, run the before-commit hooks and flush.
+
+        Args:
+            overdue: Called from another thread if the handler has timed out and cannot be interrupted.
+
+        Raises:
+            HandlerTimeout: The handler exceeded its time-out.
+            HandlerMisuse: It ended or aborted the transaction, left work running, or tried to exit the process.
+            Exception: Anything that the handler raised.
+        """
+        self._overdue, self._hook_context = overdue, own_context()
+        return self._hook_context.run(self._run, events, is_job)
+
+    def _run(self, events: Sequence[Envelope], is_job: bool) -> JobResult:
+        handler, scoped, overdue = self._handler, self._handler.session.scoped, self._overdue
+        if not handler.transactional:
+            if handler.asynchronous:
+                return run_on_loop(call_without_transaction_async(handler, events[0], overdue))
+            return call_without_transaction(handler, events[0], overdue)
+        argument = list(events) if handler.batch else events[0]
+        own = self._connection
+        others = OtherConnections(handler.function, events[0].type, own.engine, lambda connection: connection is own)
+        lost_work = refuse_lost_work(others.uncommitted)
+        with self._guard or nullcontext(), Contained(), self._django or nullcontext(), others, lost_work:
+            if scoped or handler.around or not handler.raw:
+                self._session = sessions.open_session(handler.session, self._connection)
+            with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():
+                return self._call_wrapped(argument, is_job) if handler.around else self._call(argument, is_job)
+
+    def close(self, *, committed: bool | None) -> list[Exception]:
+        """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
+        hooks: list[Callable[[], object]] = []
+        if self._session:
+            close = partial(sessions.close_session, self._session, committed=committed)
+            on_loop = self._handler.asynchronous and self.has_after_commit_hooks
+            hooks.append(partial(self._run_hook_on_loop if on_loop else self._within_timeout, close))
+        if self._django and self._django.callbacks and committed:
+            callbacks = [self._django.drop_broken_connections, *self._django.callbacks]
+            hooks += [partial(self._within_timeout, callback) for callback in callbacks]
+        errors = []
+        for hook in hooks:
+            try:
+                with Contained():
+                    self._hook_context.run(hook)
+            except Exception as error:
+                errors.append(error)
+        return errors
+
+    def _call_wrapped(self, argument: object, is_job: bool) -> JobResult:
+        session, wrapper = self._session, self._handler.around
+        assert session is not None
+        assert wrapper is not None
+        with Wrapped(wrapper, argument, session), Contained():
+            self._hook_context = contextvars.copy_context()
+            result = self._call(argument, is_job)
+            sessions.mark_committed(session)
+        self._prepare_commit()  # for the wrapper's own changes
+        return result
+
+    def _call(self, argument: object, is_job: bool) -> JobResult:
+        handler = self._handler
+        if not (handler.asynchronous and self._session):
+            return self._within_timeout(lambda: self._finish(handler.call(argument, self._target), is_job))
+        # These modules require greenlet, which is optional.
+        from consumer.processing.aio.session import async_session
+        from consumer.processing.aio.transaction import TransactionCall
+
+        call = TransactionCall(handler, self._session, self._raw, self._overdue, handler.session.scoped)
+        function: Any = partial(handler.call, argument, async_session(handler.session.async_classes, self._session))
+        work = partial(call.without_leftovers, function)
+        result = call.run_and_wait(partial(self._django.run_async, work) if self._django else work)
+        return self._within_timeout(partial(self._finish, result, is_job), call.deadline)
+
+    def _run_hook_on_loop(self, hook: Callable[[], object]) -> None:
+        """Call a synchronous hook on the event loop, and wait for the tasks that it starts."""
+        from consumer.processing.aio.transaction import TransactionCall
+
+        assert self._session is not None
+        call = TransactionCall(self._handler, self._session, self._raw, self._overdue)
+
+        async def work() -> None:
+            hook()
+            await asyncio.gather(*call.owned_tasks())
+
+        call.run_and_wait(partial(call.without_leftovers, work))
+
+    def _within_timeout(self, work: Callable[[], _T], deadline: float | None = None) -> _T:
+        return timeouts.within(self._handler.timeout_seconds, work, self._raw, self._overdue, deadline)
+
+    @property
+    def _target(self) -> Any:
+        """Return the Session or connection to pass to a synchronous handler."""
+        return self._raw if self._handler.raw else self._session
+
+    def _finish(self, result: object, is_job: bool) -> JobResult:
+        guard, session = self._guard, self._session
+        if guard:
+            guard.refuse_unfinished_command()
+        if isinstance(result, Execute):
+            self._execute_last(result)
+            result = None
+        elif result is not None:
+            refuse_unexecuted(result)
+        if session and self._handler.around:  # the wrapper may still use the transaction
+            sessions.before_commit(session)
+        else:
+            self._prepare_commit()
+        return encode_result(result) if is_job and result is not None else NO_RESULT
+
+    def _prepare_commit(self) -> None:
+        if self._session:
+            sessions.before_commit(self._session)
+        if self._guard and not self._connection.in_nested_transaction():
+            self._connection.commit()  # runs the engine's hooks; the guard suppresses the driver's commit
+
+    def _execute_last(self, last: Execute) -> None:
+        guard, session, is_raw = self._guard, self._session, self._handler.raw
+        if session:
+            session.flush()
+        # Given a list of parameters, SQLAlchemy checks the row counts.
+        if guard and not guard.used and self._may_defer and (is_raw or isinstance(last.parameters, Mapping)):
+            query = driver_sql(last.statement, session, self._connection) if session and not is_raw else None
+            if query and guard.defer(self._raw, query, last.parameters):
+                return
+            guard.deferring = True
+        execute(last, self._target)
+
+
+def execute(last: Execute, target: Any) -> None:
+    """Execute a handler's returned statement on its Session or connection."""
+    target.execute(last.statement, *(() if last.parameters is None else (last.parameters,)))
+
+
+def check_thread(consumer: Consumer) -> None:
+    """Raise SettingsError if the consumer has async handlers and this thread already runs an event loop."""
+    if consumer.asynchronous:
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            raise SettingsError(
+                f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
+                "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
+            )
+
+
+def close_thread() -> None:
+    """Stop this thread's time-out watchdog."""
+    timeouts.close_watchdog()

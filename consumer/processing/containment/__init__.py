@@ -1,0 +1,1 @@
+"""End a handler call that exceeds its limit: `timeouts` interrupts it, and `child_processes` ends its processes."""

@@ -1,0 +1,168 @@
+"""Keep a handler inside the consumer's transaction, at the level of the psycopg connection."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from functools import lru_cache
+from typing import Any, ClassVar
+
+import psycopg
+from psycopg import sql
+from psycopg.abc import AdaptContext
+from psycopg.pq import TransactionStatus
+
+from consumer.ledger import Connection
+from consumer.ledger.session import transaction_tag
+from consumer.processing.containment import timeouts
+from consumer.processing.pipeline import Statement, bind
+from consumer.processing.session import driver_lock
+from consumer.processing.session.sql_text import text_of
+from outbox.errors import HandlerMisuse
+
+ROLLED_BACK = (
+    "the handler rolled back, or closed its session with uncommitted work, so the event is not applied. Commit "
+    "before closing, and put work that may fail in a savepoint (session.begin_nested() or connection.transaction())"
+)
+ABORTED = "the handler caught a database error outside of session.begin_nested() and left the transaction aborted"
+ENDED = "the handler ended the transaction it was given (or set application_name)"
+_UNFINISHED = "the handler left a command in progress on its connection: a COPY, a partly read stream or a pipeline"
+
+#: A leading statement that ends the transaction. The atomic group prevents backtracking over many comments.
+_ENDS_TRANSACTION = re.compile(
+    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
+    r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
+    re.IGNORECASE | re.DOTALL,
+)
+#: Statements that unwind a savepoint, which must still work after a time-out.
+_UNWINDS = re.compile(r"\s*(rollback|release)\b", re.IGNORECASE)
+_MAX_CHAINED_ERRORS = 100
+
+
+class Guard:
+    """A context in which the connection's ``commit()`` does nothing and its ``rollback()`` fails the event.
+
+    SQLAlchemy ends transactions through these two methods, so this covers its Connection too.
+
+    Attributes:
+        deferring: Set this to pass the next statement to `deferred` instead of executing it, provided that it is a
+            write with parameters and without RETURNING.
+        deferred: The captured statement. The caller sends it with COMMIT.
+        used: A statement was executed.
+        escaped: The transaction was ended by SQL that the guard did not see, such as ``UPDATE ...; COMMIT``.
+    """
+
+    _active: ClassVar[dict[object, Guard]] = {}
+
+    def __init__(self, raw: Connection) -> None:
+        self._raw = raw
+        self._tag = transaction_tag(raw)
+        self._factories = raw.row_factory, raw.cursor_factory
+        self._deferred_query: tuple[Any, Any] = None, None
+        self._rolled_back = self.deferring = self.used = self.escaped = False
+        self.deferred: Statement | None = None
+
+    def __enter__(self) -> None:
+        raw: Any = self._raw
+        self._active[raw] = self
+        raw.commit, raw.rollback, raw.cursor_factory = lambda: None, self._rollback, guarded_cursor(raw.cursor_factory)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        raw: Any = self._raw
+        del self._active[raw], raw.commit, raw.rollback
+        raw.row_factory, raw.cursor_factory = self._factories
+        self.refuse_unfinished_command(error)
+        status = raw.pgconn.transaction_status
+        self._detect_escape()
+        if error is not None:
+            return
+        if raw.broken:
+            raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")
+        if raw.closed or self.escaped:
+            raise HandlerMisuse(ENDED)
+        if self._rolled_back or status == TransactionStatus.INERROR:
+            raise HandlerMisuse(ROLLED_BACK if self._rolled_back else ABORTED)
+
+    def _detect_escape(self) -> None:
+        raw, status = self._raw, self._raw.pgconn.transaction_status
+        if not (raw.closed or self._rolled_back or status == TransactionStatus.INERROR):
+            self.escaped = status == TransactionStatus.IDLE or transaction_tag(raw) != self._tag
+
+    def _rollback(self) -> None:
+        self._rolled_back = True
+        if not self._is_busy() and self._raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            # Chained, because outside a transaction a later `with connection.transaction()` would really commit.
+            psycopg.Cursor(self._raw).execute("ROLLBACK AND CHAIN", prepare=False)
+
+    def refuse_unfinished_command(self, error: BaseException | None = None) -> None:
+        """Close the connection and raise HandlerMisuse if the next statement would block forever."""
+        link = error
+        for _ in range(_MAX_CHAINED_ERRORS):
+            if not self._is_busy():
+                return
+            if link is not None:  # a traceback may be all that keeps an open stream alive
+                traceback.clear_frames(link.__traceback__)
+                link = link.__cause__ or link.__context__
+        self._raw.close()
+        driver_lock.abandon(self._raw)
+        raise HandlerMisuse(_UNFINISHED) from error
+
+    def _is_busy(self) -> bool:
+        raw = self._raw
+        return not raw.closed and bool(
+            driver_lock.is_held(raw)
+            or raw.pgconn.transaction_status == TransactionStatus.ACTIVE
+            or raw.pgconn.pipeline_status
+        )
+
+    def defer(self, context: AdaptContext, query: str, parameters: Any) -> bool:
+        """Capture a statement in `deferred`, if it is a write without a result. Return whether it was captured."""
+        # Cursor subclasses may bind parameters differently, or trace statements.
+        if parameters and self._factories[1] is psycopg.Cursor and _is_write_without_result(query):
+            self.deferred, self._deferred_query = bind(context, query, parameters), (query, parameters)
+        return self.deferred is not None
+
+    @classmethod
+    def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
+        """Check a statement before `cursor` executes it. Return True if it was deferred."""
+        guard = cls._active.get(cursor.connection.connection)  # unwraps the connection that Django is given
+        if guard is None:
+            return False
+        if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
+            guard._detect_escape()
+        statement = text_of(query, cursor)
+        if not _UNWINDS.match(statement):
+            timeouts.raise_if_expired()
+        if found := _ENDS_TRANSACTION.match(statement):
+            raise HandlerMisuse(
+                f"a handler must not send {found[1].upper()}: the consumer commits when the handler returns. Put work "
+                "that may fail in a savepoint (session.begin_nested() or connection.transaction())"
+            )
+        if guard.deferred:  # it was not the last statement after all
+            guard.deferred = None
+            psycopg.Cursor(cursor.connection).execute(*guard._deferred_query)
+        elif guard.deferring and isinstance(query, str | sql.Composable):
+            guard.defer(cursor, statement, parameters)
+        guard.used, guard.deferring = True, False
+        return guard.deferred is not None
+
+
+@lru_cache(maxsize=1024)
+def _is_write_without_result(query: str) -> bool:
+    return bool(re.match(r"\s*(insert|update|delete|merge)\b(?!.*\breturning\b)", query, re.IGNORECASE | re.DOTALL))
+
+
+@lru_cache(maxsize=256)  # bounded, because OpenTelemetry creates a cursor class for each connection
+def guarded_cursor(base: type[psycopg.Cursor[Any]]) -> type[psycopg.Cursor[Any]]:
+
+    class GuardedCursor(base):  # type: ignore[misc, valid-type]  # the base is only known at run time
+        def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
+            if Guard.intercept(self, query, params):
+                return self
+            return super().execute(query, params, **options)
+
+        def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
+            Guard.intercept(self, query, None)
+            return super().executemany(query, *arguments, **options)
+
+    return GuardedCursor

@@ -1,0 +1,1 @@
+"""`shared_state` identifies the cause of a crash, `recovery` takes over, and suspects run in `isolation`."""

@@ -1,0 +1,139 @@
+"""Recover a crashed worker's deliveries. The crash counts against the one that caused it; the others resume.
+
+Recovery is idempotent, because it is repeated if the replacement worker dies before marking it complete: recorded
+crashes are already in the ledger, and reclaimed deliveries no longer belong to the dead worker. Deliveries that another
+worker has since finished, claimed or leased are left alone.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from consumer.processing.outcomes import Outcome, ProcessingLimits, decode
+from consumer.processing.processor import Processor
+from consumer.worker.context import WorkerContext
+from consumer.worker.crashes.isolation import SUSPECT_AFTER
+from consumer.worker.crashes.shared_state import CrashRecord
+from consumer.worker.deliveries import FETCHED, SUSPECT, Deliveries, State
+from consumer.worker.key_order.lanes import LaneOwnership
+from consumer.worker.subscription import Subscription
+from outbox.errors import GroupLost, StreamUnusable
+from outbox.transport import Delivery
+
+_log = logging.getLogger("consumer.inheritance")
+
+#: Maximum deliveries recovered per stream. The rest follow in the next pass, or when their claims expire.
+_MAX_RECOVERED = 10_000
+#: Delays before repeating crash recovery: while rows are locked, and for the final pass.
+_LOCKED_RETRY_SECONDS, _FINAL_PASS_SECONDS = 0.05, 1.0
+
+
+class CrashRecovery:
+    """Recovers the deliveries of a worker's crashed predecessors."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        processor: Processor,
+        subscription: Subscription,
+        deliveries: Deliveries,
+        lanes: LaneOwnership | None,
+        records: Sequence[CrashRecord],
+    ) -> None:
+        self._consumer, self._transport, self._gateway = context.consumer, context.transport, context.gateway
+        self._name, self._state, self._processor = context.name, context.state, processor
+        self._subscription, self._deliveries, self._lanes = subscription, deliveries, lanes
+        self._records = list(records)
+        self._is_locked = False  # in this pass, by another transaction, probably the dead worker's
+        self._first_pass_done = False
+
+    def recover(self) -> float:
+        """Record previous workers' crashes and take over their deliveries. Return the seconds until the next pass.
+
+        A second pass follows, because Redis may have delivered to them before it noticed the disconnect.
+        """
+        if not (names := [crash.name for crash in self._records]):
+            return math.inf
+        self._is_locked = False
+        for crash in self._records:
+            self._recover_leased(crash)
+            for stream in self._subscription.streams:
+                self._recover_stream(crash, stream)
+        if self._lanes:
+            self._lanes.evict(names)
+        self._subscription.remove_workers(names)
+        if self._is_locked:
+            return _LOCKED_RETRY_SECONDS
+        self._state.mark_recovered(len(names))
+        self._records = [] if self._first_pass_done else [CrashRecord(name) for name in names]
+        self._first_pass_done = True
+        return _FINAL_PASS_SECONDS
+
+    def _recover_leased(self, crash: CrashRecord) -> None:
+        unaffected = []
+        for row in self._gateway.query(self._gateway.ledger.retries.leased_by, crash.lease) if crash.lease else ():
+            if crash.explained and not (crash.many or row.id in crash.rows):
+                unaffected.append(row)
+            else:
+                self._record_crash(row)
+        self._deliveries.refuse(unaffected)
+
+    def _recover_stream(self, crash: CrashRecord, stream: str) -> None:
+        try:
+            left = self._transport.left(self._consumer.name, crash.name, stream, _MAX_RECOVERED)
+        except (GroupLost, StreamUnusable):
+            return
+        if len(crash.deliveries) == 1 and not crash.concurrent:
+            at = next((n for n, each in enumerate(left) if (each.stream, each.receipt) in crash.deliveries), None)
+            if at is not None and self._is_in_order(left[at], left[:at]):
+                self._record_crash(left.pop(at))
+        self._take_over(crash, left)
+
+    def _record_crash(self, delivery: Delivery) -> None:
+        item = self._processor.record_crash(delivery)
+        if item.outcome in (None, Outcome.HELD):
+            self._is_locked = True
+            return
+        self._state.mark_progress()
+        self._deliveries.add([delivery])
+        self._deliveries.finish([item])
+        self._deliveries.acknowledge()
+
+    def _take_over(self, crash: CrashRecord, left: Sequence[Delivery]) -> None:
+        """Reclaim deliveries. If the crash is unexplained, any may have caused it, so all delivery counts increase.
+
+        The same holds for concurrent calls. Isolating a hundred slow jobs after one crash would stall the worker.
+        A suspect runs in isolation, and counts as delivered only then.
+        """
+        unaffected, suspects = [], []
+        for delivery in left:
+            was_running = crash.many or (delivery.stream, delivery.receipt) in crash.deliveries
+            count = delivery.count + (was_running or not crash.explained)
+            if (was_running and not crash.concurrent) or count > SUSPECT_AFTER:
+                suspects.append(delivery)
+            else:
+                unaffected.append(replace(delivery, count=count))
+        inherit = partial(self._transport.inherit, self._consumer.name, self._name, crash.name)
+        self._keep(unaffected := inherit(unaffected), FETCHED)
+        self._keep(suspects := [replace(each, count=each.count + 1) for each in inherit(suspects)], SUSPECT)
+        if unaffected or suspects:
+            text = "recovered from crashed worker %s: %d deliveries, and %d to run in isolation"
+            _log.info(text, crash.name, len(unaffected), len(suspects), extra={"action": "inherited"})
+
+    def _keep(self, deliveries: Sequence[Delivery], state: State) -> None:
+        if self._lanes:  # each lane's next owner takes them in order
+            self._deliveries.refuse(deliveries)
+        else:
+            self._deliveries.add(deliveries, state)
+
+    def _is_in_order(self, delivery: Delivery, earlier: Sequence[Delivery]) -> bool:
+        """Whether the earlier events of its key have ledger rows. PostgreSQL may have lost them in the same outage."""
+        if not self._consumer.has_key_order:
+            return True
+        crashed, *before = (decode(each, self._consumer, ProcessingLimits()) for each in (delivery, *earlier))
+        ids = [item.event.id for item in before if item.event and item.ordering_key == crashed.ordering_key]
+        return crashed.ordering_key is None or not self._gateway.query(self._gateway.ledger.gaps.unprocessed, ids)

@@ -1,0 +1,146 @@
+"""Choose the source of the next deliveries."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Outcome
+from consumer.worker.batch_size import BatchSizer
+from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
+from consumer.worker.fetching.prefetch import Prefetcher
+from consumer.worker.fetching.reader import DeliveryReader
+from consumer.worker.fetching.reclaim import Reclaimer
+from consumer.worker.fetching.retries import RetryPoller
+from consumer.worker.key_order.lanes import LaneOwnership
+from consumer.worker.key_order.locked_keys import LockedKeys
+from consumer.worker.key_order.sequencer import Sequencer
+from consumer.worker.pausing.limits import FailureLimits
+from consumer.worker.restores.gaps import GapTracker
+from consumer.worker.subscription import Subscription
+from outbox.transport import Delivery
+
+#: Maximum blocking time per read, so that a stop request is noticed.
+_STOP_SECONDS = 1.0
+
+
+class Fetcher:
+    """Alternates between new deliveries, reclaimed deliveries and retries, and adds them to `Deliveries`."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        subscription: Subscription,
+        sizer: BatchSizer,
+        deliveries: Deliveries,
+        limits: FailureLimits,
+        gaps: GapTracker,
+        lanes: LaneOwnership | None,
+        *,
+        suspects: bool,
+    ) -> None:
+        self._settings, self._stopping = context.settings, context.stopping
+        self._subscription, self._deliveries, self._limits, self._gaps = subscription, deliveries, limits, gaps
+        self._prefetcher, self._locked = Prefetcher(deliveries), LockedKeys(context, deliveries)
+        self._reader = DeliveryReader(context, subscription, sizer, self._prefetcher)
+        self._retries = RetryPoller(context, sizer, suspects)
+        self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
+        self._sequencer = lanes and Sequencer(
+            context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._prefetcher.wait
+        )
+        self._scanner = self._sequencer or self._reclaimer
+        self._idle = False  # the last read was empty
+        self._suspect_ran = False
+        self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
+        self._redeliveries_first = False
+
+    def fetch(self, max_wait_seconds: float = math.inf) -> list[Delivery]:
+        """Fetch new, reclaimed and due deliveries in rotation, one page at a time, so that none starves.
+
+        Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
+        """
+        if self._sequencer:
+            self._sequencer.run_due()
+        self._gaps.run_due()
+        if self._sequencer and self._sequencer.awaits_isolation and not self._limits.too_many_retries:
+            return self._sequencer.reclaim()
+        if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
+            return self._next_suspect()
+        self._suspect_ran = False
+        self._redeliveries_first = not self._redeliveries_first
+        if self._redeliveries_first:
+            for source in tuple(self._redelivery_sources):
+                if found := source():
+                    self._redelivery_sources.remove(source)
+                    self._redelivery_sources.append(source)
+                    return found
+        self._redeliveries_first = False
+        found = self._read(max_wait_seconds)
+        self._idle = not found
+        return found or self._next_suspect()
+
+    def prefetch(self, running: int, waiting: int) -> None:
+        """See `DeliveryReader.prefetch`."""
+        self._reader.prefetch(self._readable(), running, waiting)
+
+    def wait_for_prefetch(self) -> None:
+        """Thread-safe."""
+        self._prefetcher.wait()
+
+    def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
+        """Poll for retries and check the limits when the outcomes of these items require it."""
+        if counts[HELD] and any(item.leased_retry and item.outcome is HELD for item in items):
+            self._retries.postpone()  # avoids a busy loop
+        if counts[RETRY] or counts[PARKED]:
+            self._limits.check_within(self._retries.poll_soon(self._idle))
+        if counts[DEAD]:
+            self._limits.check_within(0)
+        if self._sequencer and (advanced := [item for item in items if item.leased_retry and item.outcome is APPLIED]):
+            done = {id(item.delivery) for item in advanced}
+            ahead = {row.read_ahead_of for row in leased(self._deliveries.of(FETCHED, RUNNING)) if id(row) not in done}
+            if {item.ordering_key for item in advanced} - ahead - {None}:  # more of the key's backlog may be due
+                self._retries.poll_soon(idle=True)
+
+    def block_locked_keys(self, items: Sequence[Item]) -> list[Item]:
+        """Block the new `Order.KEY` items that are HELD, and return the other items."""
+        locked = {item for item in items if item.outcome is HELD and item.ordering_key and not item.leased_retry}
+        if locked:
+            self._locked.block(locked)
+        return [item for item in items if item not in locked]
+
+    def _next_suspect(self) -> list[Delivery]:
+        if self._deliveries.has(FETCHED, RUNNING):  # a crash of another handler would count against the suspect
+            return []
+        self._suspect_ran = True
+        return self._reclaimer.next_suspect()
+
+    def _reclaim(self) -> list[Delivery]:
+        return [] if self._limits.too_many_retries else self._scanner.reclaim()
+
+    def _lease(self) -> list[Delivery]:
+        self._deliveries.add(found := self._retries.lease(self._idle, self._scanner.due_at))
+        return found
+
+    def _readable(self) -> list[str]:
+        available = self._gaps.available_streams()
+        return self._sequencer.select(available) if self._sequencer else available
+
+    def _read(self, max_wait_seconds: float) -> list[Delivery]:
+        """Read new deliveries, blocking until other work is due.
+
+        If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
+        """
+        if not self._subscription.is_open:
+            return []
+        due = min(self._retries.due_at, self._limits.due_at, self._gaps.due_at)
+        if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
+            due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)
+        wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
+        if self._limits.too_many_retries:
+            self._stopping.wait(max(0.001, wait))
+            return []
+        found = self._reader.read(self._readable(), wait)
+        return self._locked.add(self._sequencer.admit(found) if self._sequencer else found)

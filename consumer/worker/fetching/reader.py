@@ -1,0 +1,114 @@
+"""Read new deliveries from Redis."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, deque
+from functools import partial
+from operator import attrgetter
+
+from consumer.worker.batch_size import GROUP_BYTES, BatchSizer
+from consumer.worker.context import WorkerContext
+from consumer.worker.fetching.prefetch import Prefetcher
+from consumer.worker.subscription import Subscription
+from outbox.errors import GroupLost, StreamUnusable, TransportError
+from outbox.transport import Delivery, decode_ahead
+from outbox.transport.types import READ_BYTES, bytes_of
+
+_log = logging.getLogger("consumer.worker")
+
+#: Prefetch only while processing a group larger than this.
+_PREFETCH_ABOVE = 100
+#: Maximum entries in one reply, across all streams and regardless of recent sizes: each may be a megabyte. Measuring
+#: them in a script instead would quadruple the load on Redis.
+_PAGE = 96
+#: Consecutive failed reads after which recreating the groups is evidently not the remedy.
+_MAX_REOPENS = 2
+
+
+class DeliveryReader:
+    """Reads in pages, and prefetches while there is a backlog."""
+
+    def __init__(
+        self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, prefetcher: Prefetcher
+    ) -> None:
+        self._consumer, self._transport, self._name = context.consumer, context.transport, context.name
+        self._stopping, self._subscription = context.stopping, subscription
+        self._sizer, self._prefetcher = sizer, prefetcher
+        self._has_backlog = False  # the last read returned the full count
+        self._failed_reads = 0
+        self._next_stream = self._next_queue = 0  # they rotate, so that a read that stops early starves none
+
+    def read(self, streams: list[str], wait: float) -> list[Delivery]:
+        """Return prefetched or new deliveries, blocking for at most `wait` seconds.
+
+        Raises:
+            TransportError: Redis is unavailable, or reads keep failing although the groups were recreated.
+        """
+        try:
+            found = self._prefetcher.take() or self._read_from(streams, wait)
+            self._has_backlog = len(found) >= self._sizer.count
+            self._failed_reads = 0
+            return found
+        except (GroupLost, StreamUnusable) as error:
+            self._failed_reads += 1
+            if self._failed_reads > _MAX_REOPENS:
+                raise
+            _log.warning(
+                "consumer %s is recreating its consumer groups: %s",
+                self._consumer.name,
+                error,
+                extra={"action": "group_lost"},
+            )
+            self._subscription.open()
+            return []
+
+    def prefetch(self, streams: list[str], running: int, waiting: int) -> None:
+        """Prefetch if there is a backlog and processing is fast enough that the deliveries will not wait long."""
+        is_fast = running > _PREFETCH_ABOVE and not waiting
+        if self._has_backlog and is_fast and streams and not self._consumer.has_queues:
+            self._prefetcher.begin(partial(self._read_pages, streams, self._sizer.count, 0))
+
+    def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
+        """Read from all streams. If the read size is below the number of queues, try them round-robin first."""
+        if not streams:  # other workers own all lanes
+            self._stopping.wait(wait)
+            return []
+        read, name = self._transport.read, self._consumer.name
+        if self._consumer.has_queues and self._sizer.count < len(streams):
+            for _ in streams:
+                queue, self._next_queue = streams[self._next_queue % len(streams)], self._next_queue + 1
+                if found := read(name, self._name, [queue], self._sizer.count, 0):
+                    return found
+        return self._read_pages(streams, self._sizer.count, wait)
+
+    def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
+        """Read up to `count` deliveries per stream, and decode them if they fit in one group."""
+        if len(streams) <= _PAGE:
+            return self._read_shared([streams], count, wait)
+        self._next_stream = (self._next_stream + _PAGE) % len(streams)
+        rotated = streams[self._next_stream :] + streams[: self._next_stream]
+        found = self._read_shared([rotated[at : at + _PAGE] for at in range(0, len(rotated), _PAGE)], count, 0)
+        return found if found or not wait else self._read_shared([streams], count, wait)
+
+    def _read_shared(self, stream_sets: list[list[str]], count: int, wait: float) -> list[Delivery]:
+        """Read one page for each set of streams, then pages of each stream that filled its share, up to READ_BYTES."""
+        found, size = list[Delivery](), 0
+        reads = deque((streams, count) for streams in stream_sets)
+        while reads and size < READ_BYTES:
+            streams, left = reads.popleft()
+            share = min(left, max(1, _PAGE // max(1, len(streams))))
+            try:
+                page = self._transport.read(self._consumer.name, self._name, streams, share, wait)
+            except (TransportError, GroupLost, StreamUnusable):
+                if not found:
+                    raise
+                break  # keep the claimed deliveries; the next read handles the error
+            found += page
+            size, wait = size + bytes_of(page), 0
+            if share < left and len(page) >= share:
+                counts = Counter(map(attrgetter("stream"), page))
+                reads.extend(([stream], left - share) for stream in streams if counts[stream] >= share)
+        if size <= GROUP_BYTES:
+            decode_ahead(found)  # in a prefetch, while the worker waits for PostgreSQL
+        return found

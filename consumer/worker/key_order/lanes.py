@@ -1,0 +1,135 @@
+"""Spread the lanes of an `Order.KEY` consumer over its workers, one reader per lane.
+
+Like a claim, ownership only avoids wasted work. A worker that has lost a lane cannot reorder its events: see
+`consumer.worker.key_order.sequencer`.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import uuid
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from consumer.ledger.lanes import LaneLeases, Member
+from consumer.worker.context import WorkerContext
+from consumer.worker.subscription import Subscription
+from outbox.errors import DatabaseUnavailable
+from outbox.transport import replay_stream, streams_of
+
+_log = logging.getLogger("consumer.worker")
+
+#: Minimum number of renewals per lease period.
+_RENEWALS = 3
+
+
+def assign(members: Sequence[Member]) -> dict[str, uuid.UUID]:
+    """Return an owner for each lane, so that loads differ by at most one where possible and few lanes move.
+
+    Workers that see the same members compute the same result.
+    """
+    candidates: dict[str, list[uuid.UUID]] = {}
+    for member in members:
+        for lane in member.lanes:
+            candidates.setdefault(lane, []).append(member.token)
+    owners = {lane: member.token for member in members for lane in member.owned}
+    load = Counter(owners.values())
+    for lane in sorted(candidates, key=lambda lane: (lane in owners, lane)):  # free lanes first
+        lightest = min(candidates[lane], key=lambda token: (load[token], token))
+        if lane in owners:
+            if load[owners[lane]] <= load[lightest] + 1:
+                continue
+            load[owners[lane]] -= 1
+        owners[lane] = lightest
+        load[lightest] += 1
+    return owners
+
+
+class LaneOwnership:
+    """One worker's lease and lanes. A topic's replay stream goes with its first lane.
+
+    Attributes:
+        streams: The streams that this worker may read.
+        due_at: The monotonic time at which to call `rebalance`.
+    """
+
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+        consumer, settings = context.consumer, context.settings
+        self._consumer, self._name, self._gateway = consumer.name, context.name, context.gateway
+        self._subscription = subscription
+        self._leases = LaneLeases(consumer.name, settings.schema_name)
+        self._token = uuid.uuid4()
+        self._lease_seconds = settings.claim_seconds
+        self._poll_seconds = min(settings.check_seconds, settings.claim_seconds / _RENEWALS)
+        self._streams_by_lane: dict[str, set[str]] = {}
+        for topic in consumer.topics:
+            first, *others = streams_of(topic, settings.lanes.get(topic, 1))
+            self._streams_by_lane |= {first: {first, replay_stream(topic, consumer.name)}} | {s: {s} for s in others}
+        self._renewal_lock = threading.Lock()  # prevents a background renewal after `leave`
+        self._has_joined = self._has_left = False
+        self._lanes: set[str] = set()
+        self.streams: set[str] = set()
+        self.due_at = 0.0
+
+    def rebalance(self, in_use: Collection[str]) -> None:
+        """Renew the lease, take the free lanes assigned to this worker, and stop reading those assigned to others.
+
+        Args:
+            in_use: The streams of this worker's unfinished deliveries. Their lanes are handed over later.
+
+        Raises:
+            DatabaseUnavailable: PostgreSQL failed.
+        """
+        self._has_joined = True
+        members = self._renew()
+        owned = {lane for member in members if member.token == self._token for lane in member.owned}
+        wanted = {lane for lane, token in assign(members).items() if token == self._token}
+        if free := wanted.difference(*(member.owned for member in members)):
+            owned |= self._gateway.query(self._leases.acquire, self._token, free)
+        self._set_lanes(owned & wanted)
+        if finished := [lane for lane in owned - wanted if self._streams_by_lane[lane].isdisjoint(in_use)]:
+            self._gateway.query(self._leases.release, self._token, finished)
+        self.due_at = time.monotonic() + self._poll_seconds
+
+    def keep(self) -> None:
+        """From another thread: renew the lease. During an outage it expires, as other workers may still reach Redis."""
+        if self._has_joined and self._subscription.is_open:
+            self._renew()
+
+    def evict(self, names: Collection[str]) -> None:
+        """Free the lanes of crashed workers without waiting for their leases to expire."""
+        self._gateway.query(self._leases.evict, names, self._token)
+        self.due_at = 0.0
+
+    def leave(self) -> None:
+        """Free this worker's lanes permanently. If PostgreSQL is unavailable, the lease expires instead."""
+        self._has_left, self.streams = True, set()
+        if self._has_joined:
+            self._has_joined = False
+            try:
+                with self._renewal_lock:
+                    self._gateway.query(self._leases.leave, self._token)
+            except DatabaseUnavailable as error:
+                _log.debug("could not free the lanes: %s", error)
+
+    def _set_lanes(self, lanes: set[str]) -> None:
+        if lanes != self._lanes:
+            _log.info(
+                "consumer %s now reads %d of %d lanes in this worker: %s",
+                self._consumer,
+                len(lanes),
+                len(self._streams_by_lane),
+                ", ".join(sorted(lanes)) or "none (standby)",
+                extra={"action": "lanes_changed", "lanes": len(lanes)},
+            )
+            self._lanes = lanes
+            self.streams = {stream for lane in lanes for stream in self._streams_by_lane[lane]}
+
+    def _renew(self) -> list[Member]:
+        with self._renewal_lock:
+            if self._has_left:
+                return []
+            lanes = list(self._streams_by_lane)
+            return self._gateway.query(self._leases.renew, self._token, self._name, lanes, self._lease_seconds)

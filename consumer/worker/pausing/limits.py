@@ -1,0 +1,91 @@
+"""Pause a consumer that has too many dead letters or scheduled retries, or that an operator has paused."""
+
+from __future__ import annotations
+
+import logging
+
+from consumer.worker.context import WorkerContext
+from consumer.worker.pausing.operator import PausePoller
+from consumer.worker.pausing.status_report import StatusReporter
+from outbox.scheduler import Timer
+from outbox.telemetry import OperatorPause, Paused
+from outbox.telemetry.repeats import Throttle
+
+_log = logging.getLogger("consumer.worker")
+
+#: Interval for counting dead letters and retries.
+LIMITS_SECONDS = 5.0
+#: Interval for repeating log messages about a paused consumer.
+_REMIND_SECONDS = 60.0
+
+
+class FailureLimits:
+    """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._consumer, self._settings, self._observe = context.consumer, context.settings, context.observe
+        self._gateway, self._reporter, self._operator = context.gateway, StatusReporter(context), PausePoller(context)
+        self._timer, self._status_log = Timer(), Throttle(_REMIND_SECONDS)
+        self.too_many_dead = self.too_many_retries = False
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next check."""
+        return self._timer.due_at
+
+    def check_within(self, seconds: float) -> None:
+        self._timer.trigger(seconds)
+
+    def is_paused_by_operator(self) -> bool:
+        """Return whether an operator has paused the consumer. Queries PostgreSQL at most twice per second."""
+        if self._operator.poll():
+            self._timer.trigger()  # reports the change
+        return self._operator.pause is not None
+
+    def is_paused(self) -> bool:
+        """Return whether an operator or the dead letter limit pauses processing.
+
+        Also check the retry limit, which pauses reading, and write the status report, if that is due.
+        """
+        settings, by_operator = self._settings, self.is_paused_by_operator()
+        if self._timer.is_due():
+            self._timer.reset(LIMITS_SECONDS)
+            limit, ledger, query = settings.dead_letter_limit, self._gateway.ledger, self._gateway.query
+            dead = query(ledger.dead_letters.count_recent, settings.dead_letter_window_seconds, limit)
+            waiting = query(ledger.retries.count, settings.max_waiting)
+            before = self.too_many_dead, self.too_many_retries
+            self.too_many_dead, self.too_many_retries = 0 < limit <= dead, waiting >= settings.max_waiting
+            self._log_status(before)
+            self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
+            reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
+            pause = self._operator.pause
+            self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
+            self._reporter.report(reason, bool(dead or waiting), pause.since if pause else None)
+        return self.too_many_dead or by_operator
+
+    def _log_status(self, before: tuple[bool, bool]) -> None:
+        settings, name, now = self._settings, self._consumer.name, (self.too_many_dead, self.too_many_retries)
+        self._status_log.retain([now])
+        if not (any(now) or any(before)) or not self._status_log.allows(now):
+            return
+        if self.too_many_dead:
+            _log.error(
+                "consumer %s is paused: %d dead letters within %g s (CONSUMER_DEAD_LETTER_LIMIT). Inspect them with: "
+                "consumer dead list %s; it resumes when they are requeued, discarded or older than the window",
+                name,
+                settings.dead_letter_limit,
+                settings.dead_letter_window_seconds,
+                name,
+                extra={"action": "paused", "reason": "dead_letters"},
+            )
+        if self.too_many_retries:
+            _log.error(
+                "consumer %s has paused reading: %d events are scheduled for retry (CONSUMER_MAX_WAITING). Inspect "
+                "them with: consumer waiting %s; it resumes when fewer are waiting",
+                name,
+                settings.max_waiting,
+                name,
+                extra={"action": "paused", "reason": "waiting"},
+            )
+        if not any(now):
+            _log.warning("consumer %s resumed", name, extra={"action": "paused", "reason": None})

@@ -1,0 +1,250 @@
+"""Tie a worker's acknowledgements to its database, so that a restore or a copy cannot lose events silently.
+
+Before each acknowledgement, and periodically when idle, the worker commits a checkpoint and saves it in Redis. The
+periodic check compares the group's checkpoints with the database (see `takeover`) and opens a gap for the events that
+the database may lack.
+
+Invariants:
+
+* A checkpoint commits after the outcomes that it covers, so a database that has it also has them.
+* A checkpoint is deleted from Redis only after a gap covers it, or in favour of a later commit in the same database.
+* A position advances only while no checkpoint is foreign.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import NoReturn
+
+from consumer.ledger.checkpoints import Checkpoints, StoredCheckpoints
+from consumer.ledger.gaps import Cause
+from consumer.processing.gateway import Gateway
+from consumer.worker.context import WorkerContext
+from consumer.worker.restores.takeover import Comparison
+from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
+from outbox.scheduler import Timer
+from outbox.telemetry import Paused
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import replay_stream, topic_of
+from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
+
+_log = logging.getLogger("consumer.worker")
+
+#: Checks per takeover period.
+CHECKS = 3
+#: Updates after which a worker switches to a new row. Under a long-lived snapshot, each update scans all old versions.
+_CHECKPOINTS_PER_WRITER = 1000
+#: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
+_REMIND_SECONDS = 60.0
+
+
+class CheckpointWriter:
+    """A sequence of checkpoints in one database.
+
+    Attributes:
+        seq: The latest checkpoint known to be committed.
+        server: The server that committed it.
+    """
+
+    def __init__(self, gateway: Gateway, queries: Checkpoints, referenced: Collection[uuid.UUID]) -> None:
+        self._gateway, self._queries = gateway, queries
+        self.id = uuid.uuid4()
+        self.seq = self._attempted = 0
+        self.server = gateway.query(self._queries.register, self.id, referenced)
+
+    def advance(self) -> bool:
+        """Commit the next checkpoint. Return False if the database has lost the previous one."""
+        self._attempted += 1  # a value whose reply was lost may have committed, and must not be reused
+        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted)
+        if server is not None:
+            self.seq, self.server = self._attempted, server
+        return server is not None
+
+
+class Checkpointer:
+    """Saves and verifies one worker's checkpoints. Does nothing on a transport that cannot store them.
+
+    Args:
+        streams: All streams of the subscription.
+        on_gap: Called after a gap was opened.
+    """
+
+    def __init__(self, context: WorkerContext, streams: Collection[str], on_gap: Callable[[], None]) -> None:
+        self._group, self._topics, self._transport = context.consumer.name, context.consumer.topics, context.transport
+        self._takeover_seconds = context.settings.takeover_seconds
+        self._gateway, self._observe, self._gaps = context.gateway, context.observe, context.gateway.ledger.gaps
+        self._queries = Checkpoints(self._group, context.settings.schema_name)
+        self._store, self._reports = context.capabilities.checkpoints, context.capabilities.reports
+        self._streams = list(streams)
+        self._published = [stream for stream in streams if stream != replay_stream(topic_of(stream), self._group)]
+        self._on_gap = on_gap
+        self._writer: CheckpointWriter | None = None  # None until this worker is admitted
+        self._server = ""  # the PostgreSQL server at the last completed check
+        self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
+        self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it refused this database
+        self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
+        self._positions_timer, self._refusal_log = Timer(), Throttle(_REMIND_SECONDS)
+
+    def verify(self, *, has_unacknowledged: bool) -> None:
+        """Verify the checkpoints. Call it `CHECKS` times per takeover period.
+
+        Raises:
+            StaleConsumer: This database must not process events now.
+        """
+        if self._store:
+            self._check(self._store, has_unacknowledged)
+
+    def save(self, streams: Collection[str]) -> None:
+        """Commit a checkpoint and save it in the streams that are about to be acknowledged.
+
+        Raises:
+            TransportUnavailable, DatabaseUnavailable, StaleConsumer: Acknowledge nothing.
+        """
+        streams = [stream for stream in streams if stream not in self._rejected]
+        if not (self._store and streams):
+            return
+        if not (self._writer and self._writer.advance() and self._writer.server == self._server):
+            self._check(self._store, has_unacknowledged=True)
+        if self._writer:
+            errors = self._store.save(self._group, streams, self._writer.id, self._writer.seq)
+            if unavailable := self._handle_errors(errors):
+                raise unavailable
+
+    def touch(self) -> None:
+        """From another thread: stay active during a slow handler, so that a copy cannot take over."""
+        if self._store and (writer := self._writer):
+            self._store.touch(self._group, self._streams, writer.id)
+
+    def leave(self) -> None:
+        """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
+        writer, self._writer = self._writer, None
+        if self._store and writer:
+            self._store.leave(self._group, self._streams, writer.id)
+
+    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> None:
+        """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
+        # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
+        positions = self._read_positions() if self._positions_timer.is_due() else {}
+        found = self._read_checkpoints(store)
+        if not found:
+            return
+        writers = {checkpoint.writer for stream in found.values() for checkpoint in stream.checkpoints}
+        own = {self._writer.id} if self._writer else set()
+        stored = self._gateway.query(self._queries.load, writers | own)
+        if self._writer and stored.seqs.get(self._writer.id, -1) < self._writer.seq:
+            self._writer, self._reverted = None, True
+        comparison = Comparison.of(found.values(), stored, self._takeover_seconds)
+        if not self._reverted:  # a database that lost this worker's own commits was restored, not copied
+            self._admit(comparison)
+
+        takes_over = self._reverted or (bool(comparison.foreign) and not comparison.is_contested)
+        if takes_over:
+            self._take_over(stored)
+        elif has_unacknowledged and self._server != stored.server:  # a promoted standby may lack those outcomes
+            self._open_gaps(self._published, stored, "unverified")
+        else:
+            lost = [name for name, stream in found.items() if not stream.is_complete]
+            self._open_gaps([name for name in lost if name in stored.positions], stored, "unverified")
+        if stored.refusal:
+            self._gateway.query(self._queries.clear_refusal)
+
+        writer = self._writer
+        if writer is None or writer.seq >= _CHECKPOINTS_PER_WRITER:
+            writer = CheckpointWriter(self._gateway, self._queries, writers)
+        if not writer.advance() or writer.server != stored.server:
+            raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
+        self._writer, self._server, self._reverted = writer, writer.server, False
+        obsolete = {each for each in comparison.known if each.writer != writer.id and not comparison.is_active(each)}
+        obsolete.update(comparison.foreign if takes_over else ())
+        replaced = {
+            name: replace(stream, checkpoints=[each for each in stream.checkpoints if each in obsolete])
+            for name, stream in found.items()
+        }
+        errors = store.save_verified(self._group, replaced, writer.id, writer.seq)
+        self._handle_errors(errors)
+        verified = {name: positions[name] for name in positions if name in found and name not in errors}
+        if verified and not comparison.foreign:
+            self._gateway.query(self._queries.save_positions, verified, writer.id, writer.seq)
+            self._positions_timer.reset(self._takeover_seconds)
+
+    def _read_positions(self) -> dict[str, str | None]:
+        """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
+        positions: dict[str, str | None] = {}
+        for stream in self._published:
+            with suppress(TransportError):  # reading the stream reports the error
+                state = self._transport.inspect(stream)
+                group = next((group for group in state.groups if group.name == self._group), None)
+                is_known = group and group.acked is not None and group.basis and not state.missing
+                positions[stream] = f"{group.acked}/{group.basis}" if group and is_known else None
+        return positions
+
+    def _read_checkpoints(self, store: CheckpointStore) -> dict[str, StreamCheckpoints]:
+        streams = [name for name in self._streams if self._rejected.get(name, Timer()).is_due()]
+        replies = store.read(self._group, streams)
+        self._handle_errors({name: reply for name, reply in replies.items() if isinstance(reply, TransportError)})
+        found = {name: reply for name, reply in replies.items() if isinstance(reply, StreamCheckpoints)}
+        for name in found:
+            self._rejected.pop(name, None)
+        return found
+
+    def _admit(self, comparison: Comparison) -> None:
+        """Raise `StaleConsumer` unless this database may process events."""
+        before, self._foreign_seqs = self._foreign_seqs, None
+        is_blocked = comparison.is_contested and not (self._writer and comparison.has_precedence)
+        if not (is_blocked or comparison.is_refused):
+            return
+        self._writer, self._foreign_seqs = None, {}
+        for checkpoint in comparison.foreign:
+            self._foreign_seqs[checkpoint.writer] = max(checkpoint.seq, self._foreign_seqs.get(checkpoint.writer, 0))
+        # Only a new checkpoint proves that the other database is running. Its workers may just have exited.
+        is_copy = before is not None and any(seq > before.get(name, 0) for name, seq in self._foreign_seqs.items())
+        is_copy = is_copy and not comparison.has_precedence
+        if is_copy:
+            self._gateway.query(self._queries.refuse, self._published)
+        self._refuse(is_copy or comparison.is_refused, comparison.is_refused_permanently)
+
+    def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
+        error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
+        self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
+        if is_copy and self._reports:
+            with suppress(TransportError):
+                self._reports.write_refusal(self._group, self._topics)
+        if is_copy and self._refusal_log.allows():
+            _log.error("%s", error, extra={"action": "copy_refused"})
+        raise error
+
+    def _take_over(self, stored: StoredCheckpoints) -> None:
+        self._open_gaps(self._published, stored, "restored")
+        _log.warning(
+            "the database of consumer %s lacks commits that its group has acknowledged, after a restore, a failover "
+            "or the use of another database; the missing events are requested from the outbox. "
+            "Follow the progress with: consumer gaps list %s",
+            self._group,
+            self._group,
+            extra={"action": "database_restored"},
+        )
+
+    def _open_gaps(self, streams: Collection[str], stored: StoredCheckpoints, cause: Cause) -> None:
+        for stream in streams:
+            self._gateway.query(self._gaps.open, stream, stored.positions.get(stream), cause)
+            self._on_gap()
+
+    def _handle_errors(self, errors: Mapping[str, TransportError]) -> TransportUnavailable | None:
+        """Continue without the checkpoints that Redis rejects. Return the first error that is an outage."""
+        rejected = {name: error for name, error in errors.items() if not isinstance(error, TransportUnavailable)}
+        if rejected and not self._rejected:
+            stream, error = next(iter(rejected.items()))
+            _log.warning(
+                "cannot store checkpoints for stream %s, so a restored or copied database is not detected: %s. "
+                "If Redis uses ACLs, reapply the output of: outbox acl",
+                stream,
+                error,
+                extra={"action": "checkpoints_denied", "stream": stream},
+            )
+        for name in rejected:
+            self._rejected.setdefault(name, Timer()).reset(_REMIND_SECONDS)
+        return next((error for error in errors.values() if isinstance(error, TransportUnavailable)), None)

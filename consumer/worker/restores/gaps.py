@@ -1,0 +1,210 @@
+"""Poll a consumer's gaps, request their backfill from the relay, and report them.
+
+Any worker may act on any gap: the row in ``consumer_gaps`` is the only durable state.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import psycopg
+
+from consumer.ledger import Connection
+from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
+from consumer.ledger.gaps import Gap
+from consumer.worker.context import WorkerContext
+from consumer.worker.restores.backfill import Backfiller, request_for
+from consumer.worker.subscription import Subscription
+from outbox.errors import StreamUnusable
+from outbox.scheduler import Timer
+from outbox.telemetry import OpenGaps
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import streams_of
+from outbox.transport.redis.backfill import BackfillChannel
+
+_log = logging.getLogger("consumer.worker")
+
+#: Poll intervals: without a gap in progress, and the shortest with one. In between, a tenth of the time waited.
+_IDLE_SECONDS, _BUSY_SECONDS, _POLL_FRACTION = 5.0, 0.05, 0.1
+#: Longest poll interval while a page is being processed.
+_PAGE_SECONDS = 0.5
+#: Interval for repeating a request that has no reply.
+_RESEND_SECONDS = 2.0
+#: New events await a backfill for this long while the relay does not reply.
+HOLD_SECONDS = 10.0
+_REMIND_SECONDS = 3600.0
+
+
+def register_new_topics(context: WorkerContext, connection: Connection) -> None:
+    """Record where the consumer begins in each new topic. Must precede its first read and `Retention.register`."""
+    consumer, ledger = context.consumer, context.gateway.ledger
+    if consumer.has_queues or (context.capabilities.backfills is None and consumer.start is None):
+        return
+    for topic in ledger.gaps.new_topics(connection, consumer.topics):
+        for stream in streams_of(topic, context.settings.lanes.get(topic, 1)):
+            ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
+
+
+def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
+    """Return the last batch that may have trimmed entries, if known, and the number of its entries that remain."""
+    try:
+        state = context.transport.inspect(stream)
+    except StreamUnusable:
+        return None, 0
+    for group in state.groups:
+        if group.name == context.consumer.name and state.marker and group.delivered is not None:
+            return group.delivered + bool(group.undelivered), group.undelivered
+    return None, 0
+
+
+@dataclass(slots=True)
+class _Request:
+    seen_at: float = field(default_factory=time.monotonic)
+    resend: Timer = field(default_factory=Timer)
+    lock_timeouts: int = 0
+
+
+class GapTracker:
+    """Drives the backfill of a worker's streams."""
+
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+        self._consumer, self._transport, self._channel = (
+            context.consumer,
+            context.transport,
+            context.capabilities.backfills,
+        )
+        self._observe, self._subscription, self._gateway = context.observe, subscription, context.gateway
+        self._ledger = context.gateway.ledger
+        self._backfiller = Backfiller(context, self._ledger)
+        self._timer, self._denial_log, self._gaps_log = Timer(), Throttle(), Throttle(_REMIND_SECONDS)
+        self._requests: dict[uuid.UUID, _Request] = {}
+        self._awaiting_backfill: set[str] = set()  # streams whose older events come first
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next poll."""
+        return self._timer.due_at
+
+    def poll_soon(self) -> None:
+        """Call when a gap may have been opened."""
+        self._timer.trigger()
+
+    def available_streams(self) -> list[str]:
+        """Return the usable streams that do not await a backfill, or all of them if every one does."""
+        usable = self._subscription.usable
+        return [stream for stream in usable if stream not in self._awaiting_backfill] or usable
+
+    def run_due(self) -> None:
+        """Advance each gap by at most one page, if a poll is due."""
+        if not self._timer.is_due():
+            return
+        delay, awaiting = _IDLE_SECONDS, set()
+        with self._gateway.autocommit() as connection:
+            gaps = self._load(connection)
+            for gap in gaps:
+                if gap.state == "expired" or (gap.state == "skipped" and gap.events):
+                    continue
+                if self._channel is None:
+                    self._ledger.gaps.start_clock(connection, gap)  # so that it is reported as stalled
+                    continue
+                try:
+                    wait, served = self._step(connection, self._channel, gap)
+                except StreamUnusable as error:
+                    self._ledger.gaps.start_clock(connection, gap)
+                    self._log_unusable(gap, error)
+                    continue
+                except psycopg.errors.LockNotAvailable:
+                    self._log_locked(gap)
+                    # The lock's holder may be frozen, so only Order.KEY waits for it.
+                    must_wait = self._consumer.has_key_order
+                else:
+                    delay = min(delay, wait)
+                    # Order.KEY waits for a relay that is known to exist, however long it takes.
+                    must_wait = served or (self._consumer.has_key_order and gap.idle_seconds is not None)
+                if must_wait and request_for(gap).mode == "publish":
+                    awaiting.add(gap.stream)
+        self._awaiting_backfill = awaiting
+        self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
+        self._report(gaps)
+        self._timer.reset(delay)
+
+    def _load(self, connection: Connection) -> list[Gap]:
+        """Return the gaps of this worker's streams, after resolving the skipped ones that need no report."""
+        gaps, changed = self._ledger.gaps, False
+        found = [gap for gap in gaps.all(connection) if gap.stream in self._subscription.streams]
+        for gap in found:
+            if gap.state != "skipped":
+                continue
+            if self._consumer.start == "earliest":
+                gaps.reopen_skipped(connection, gap)
+                changed = True
+            elif gap.sample and not gaps.unprocessed(connection, gap.sample):  # they were replayed
+                gaps.close(connection, gap)
+                changed = True
+        return self._load(connection) if changed else found
+
+    def _step(self, connection: Connection, channel: BackfillChannel, gap: Gap) -> tuple[float, bool]:
+        """Apply the reply or send the request. Return the next poll delay, and whether a relay seems to be serving."""
+        name = self._consumer.name
+        request = self._requests.setdefault(gap.request, _Request())
+        waited = time.monotonic() - request.seen_at
+        delay = min(max(waited * _POLL_FRACTION, _BUSY_SECONDS), _IDLE_SECONDS)
+        if reply := channel.reply_to(name, gap.stream, gap.request):
+            self._ledger.gaps.start_clock(connection, gap)
+            if not self._backfiller.apply(connection, gap, reply):
+                return min(delay, _PAGE_SECONDS), True
+            channel.delete_reply(name, gap.stream)
+            # A comparison that waits for the group's acknowledgements returns the same position.
+            has_advanced = reply.done or reply.listed or reply.after != gap.after
+            return 0.0 if has_advanced else _PAGE_SECONDS, True
+        if request.resend.is_due():
+            channel.send(name, gap.stream, request_for(gap))
+            request.resend.reset(_RESEND_SECONDS)
+            # No relay replies for a stream that never had events, and that is not a stall.
+            if gap.idle_seconds is None and self._transport.info(gap.stream).keep_seconds is not None:
+                self._ledger.gaps.start_clock(connection, gap)
+        return delay, waited < HOLD_SECONDS
+
+    def _log_locked(self, gap: Gap) -> None:
+        """Warn once, at the second timeout: the first may be due to a running worker that stores the same page."""
+        request = self._requests[gap.request]
+        request.lock_timeouts += 1
+        if request.lock_timeouts == 2:
+            _log.warning(
+                "the backfill of stream %s is waiting for rows that another session has locked. "
+                "Look for an idle transaction in pg_stat_activity",
+                gap.stream,
+                extra={"action": "backfill_locked", "stream": gap.stream},
+            )
+
+    def _log_unusable(self, gap: Gap, error: StreamUnusable) -> None:
+        if error.code != "NOPERM":
+            _log.debug("cannot request a backfill of stream %s: %s", gap.stream, error)
+        elif self._denial_log.allows():
+            _log.warning(
+                "cannot check stream %s for missing events: %s. Apply the Redis permissions that `outbox acl` prints",
+                gap.stream,
+                error,
+                extra={"action": "backfill_denied", "stream": gap.stream},
+            )
+
+    def _report(self, gaps: Sequence[Gap]) -> None:
+        reports = [(gap, found) for gap in gaps if (found := summarize_gap(gap))]
+        counts = Counter(found.condition for _, found in reports)
+        self._observe(OpenGaps(self._consumer.name, tuple((name, counts[name]) for name in CONDITIONS)))
+        self._gaps_log.retain({(gap.stream, found.condition) for gap, found in reports})
+        for gap, found in reports:
+            if self._gaps_log.allows((gap.stream, found.condition)):
+                expected = found.condition == "backfilling" and gap.cause == "late"
+                _log.log(
+                    logging.INFO if expected else logging.ERROR if found.condition == "expired" else logging.WARNING,
+                    "%s. %s",
+                    found.problem,
+                    found.remedy,
+                    extra={"action": f"gap_{found.condition}", "stream": gap.stream, "events": gap.events},
+                )

@@ -1,0 +1,237 @@
+"""Keep the handler pool supplied with deliveries, and acknowledge those that it finishes.
+
+A worker fetches only what it can start soon, and leaves the rest to others.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import uuid
+from collections import Counter
+from contextlib import suppress
+
+from consumer.processing.outcomes import Item, Outcome
+from consumer.processing.processor import Processor
+from consumer.worker.batch_size import RELEASE_SECONDS, BatchSizer
+from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
+from consumer.worker.fetching.fetcher import Fetcher
+from consumer.worker.pausing.limits import FailureLimits
+from consumer.worker.renewal import Renewal
+from consumer.worker.running.pool import HandlerPool
+from consumer.worker.running.progress import ProgressReporter
+from consumer.worker.running.settlement import Settlement
+from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
+from outbox.transport import Delivery
+from outbox.transport.types import READ_BYTES, bytes_of
+
+_log = logging.getLogger("consumer.worker")
+
+#: Deliveries are fetched ahead for this much of the pool's time.
+_PREFETCH_SECONDS = 0.1
+#: While a handler is free and nothing more can be fetched, a key whose next event has waited this long is set aside.
+_HOT_KEY_SECONDS = 0.5
+#: Maximum blocking time of a read while handlers run, which delays their acknowledgement.
+_BUSY_READ_SECONDS = 0.02
+#: Maximum wait for a handler, so that the worker's timers and a stop request are noticed.
+_WAIT_SECONDS = 0.1
+#: While the pool has work, results accumulate for this long and share their round trips.
+_ACCUMULATE_SECONDS = 0.01
+
+
+class Dispatcher:
+    """The counterpart of `SerialRunner` for a concurrency above 1."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        processor: Processor,
+        sizer: BatchSizer,
+        deliveries: Deliveries,
+        fetcher: Fetcher,
+        limits: FailureLimits,
+        progress: ProgressReporter,
+        renewal: Renewal,
+    ) -> None:
+        self._consumer, self._settings, self._stopping = context.consumer, context.settings, context.stopping
+        self._processor, self._sizer, self._deliveries, self._fetcher = processor, sizer, deliveries, fetcher
+        self._limits, self._progress, self._renewal = limits, progress, renewal
+        self._lanes = sum(self._settings.lanes.get(topic, 1) for topic in self._consumer.topics)
+        self._settlement = Settlement(deliveries, fetcher, progress)
+        self._concurrency = self._settings.concurrency
+        self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
+        self._pool = HandlerPool(processor, progress, deliveries, self._settings)
+        self._last_read = 0  # number of deliveries
+        self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
+        self._finished: list[Item] = []  # kept here while an outage prevents their settlement
+        self._suspect: Delivery | None = None  # the suspected poison message among the owned deliveries
+        self._suspect_lock = context.suspect_lock
+        self._settled_at = time.monotonic()
+
+    def step(self) -> Counter[Outcome]:
+        """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
+        self._progress.report_concurrent_handlers()
+        self._pool.relieve()
+        counts = self._settle()
+        if self._limits.is_paused():
+            self._pool.suspend()
+            self._release_waiting()
+            self._pool.wait(min(self._settings.block_seconds, _WAIT_SECONDS))
+            return counts
+        self._submit()
+        self._release_surplus()
+        has_room = self._fetch()
+        self._submit()
+        is_full = bool(self._items) and not (has_room or self._finished)
+        if is_full and self._pool.wait(_WAIT_SECONDS) and self._pool.ready >= self._concurrency / 2:
+            self._stopping.wait(_ACCUMULATE_SECONDS)
+        return counts
+
+    def suspend(self, error: Exception) -> None:
+        """Start no handler until the next `step`, because of an outage.
+
+        Finished jobs are recorded without Redis. Otherwise their claims would expire and other workers repeat them.
+        """
+        self._pool.suspend()
+        if isinstance(error, TransportError):
+            with suppress(DatabaseUnavailable):
+                self._record()
+
+    def stop_starting(self) -> None:
+        """Start no handler again. Thread-safe."""
+        self._pool.suspend(permanently=True)
+
+    def drain(self, seconds: float = math.inf) -> None:
+        """Wait up to `seconds` for the running handlers, and record each outcome as soon as possible."""
+        deadline = time.monotonic() + seconds
+        self.stop_starting()
+        while True:
+            is_last = self._pool.is_idle or time.monotonic() >= deadline
+            try:
+                self._settle()
+            except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
+                _log.debug("could not settle finished deliveries during shutdown: %s", error)
+            if is_last:
+                return
+            self._pool.wait(_WAIT_SECONDS)
+
+    def abort(self) -> None:
+        """From another thread: roll back all open transactions."""
+        self._pool.abort()
+        self._processor.abort()
+
+    def close(self) -> None:
+        """Let the running handlers finish within CONSUMER_DRAIN_SECONDS, and end their threads."""
+        try:
+            if self._items:
+                self.drain(self._settings.drain_seconds)
+        finally:
+            if not self._pool.is_idle:
+                self._pool.abort()
+            self._pool.close()
+
+    def _fetch(self) -> bool:
+        """Fetch one page if there is room. Return whether there is room for more."""
+        owned, load = self._deliveries.of(FETCHED, RUNNING), self._pool.load
+        if self._suspect or (owned and self._deliveries.has(SUSPECT)):  # a suspect starts only when it is alone
+            return False
+        slots, batch_size = self._slots, self._settings.batch_size
+        ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
+        room = min(slots + min(int(ahead), batch_size) - load, batch_size)
+        # Items that wait for their key are not part of the load, but they take memory.
+        is_large = len(owned) > slots and bytes_of(owned) >= READ_BYTES
+        space = 0 if is_large else slots + 2 * batch_size - len(owned)
+        if self._consumer.has_key_order and load < slots:  # look further ahead, for other keys
+            room = min(max(room, 2 * self._last_read), batch_size)
+            if space < room:
+                self._pool.set_aside_hot_keys(_HOT_KEY_SECONDS)
+        if (room := min(room, space)) <= 0:
+            return False
+        self._sizer.count = math.ceil(room / self._lanes)
+        found = self._fetcher.fetch(_BUSY_READ_SECONDS if owned else math.inf)
+        if not leased(found):
+            self._last_read = len(found)
+        if found and self._suspect_lock.is_held:
+            self._suspect = found[0]
+        return len(found) < room
+
+    def _submit(self) -> None:
+        """Make the pool's backlog match the owned deliveries, which may have been blocked or released."""
+        owned = {id(delivery): delivery for delivery in self._deliveries.of(FETCHED, RUNNING)}
+        if id(self._suspect) not in owned:
+            self._suspect = None
+            self._suspect_lock.release()
+        if self._items.keys() - owned.keys():
+            self._forget(self._pool.withdraw(lambda item: id(item.delivery) not in owned))
+        items = [self._processor.decode(delivery) for number, delivery in owned.items() if number not in self._items]
+        if any(item.needs_direct_call for item in items):
+            items = self._without_running_jobs(items)
+            self._processor.skip_duplicates([item for item in items if item.needs_direct_call])
+        self._items.update((id(item.delivery), item) for item in items)
+        self._finished += [item for item in items if item.outcome]
+        if not self._stopping.is_set():
+            if owned:
+                self._renewal.start()
+            self._pool.submit((item for item in items if not item.outcome), self._suspect)
+
+    def _without_running_jobs(self, items: list[Item]) -> list[Item]:
+        """Delay a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""
+        running: set[uuid.UUID] = {item.event.id for item in self._items.values() if item.event}
+        admitted = []
+        for item in items:
+            if item.event and item.needs_direct_call:
+                if item.event.id in running:
+                    continue
+                running.add(item.event.id)
+            admitted.append(item)
+        return admitted
+
+    def _release_surplus(self) -> None:
+        """Release the items that slow handlers have kept waiting."""
+        is_surplus = self._pool.ready >= self._lanes  # a read may return one delivery per lane, whatever the room
+        if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= RELEASE_SECONDS:
+            self._pool.item_seconds = math.inf  # fetch nothing ahead until it is measured again
+            self._release_waiting(keep=self._suspect)
+
+    def _release_waiting(self, keep: Delivery | None = None) -> None:
+        """Release the items that have not started.
+
+        Events that were read ahead stay until no handler runs, because its commit may pass its lease to one of them.
+        """
+        is_idle = self._pool.is_idle
+
+        def is_releasable(item: Item) -> bool:
+            return item.delivery is not keep and (
+                is_idle or not (item.leased_retry and item.leased_retry.read_ahead_of)
+            )
+
+        if items := self._pool.withdraw(is_releasable):
+            self._forget(items)
+            withdrawn = {id(item.delivery) for item in items}
+            self._deliveries.release(FETCHED, only=lambda each: id(each) in withdrawn)
+
+    def _record(self) -> None:
+        """Collect the finished items, and store the outcomes of those that ran without a transaction."""
+        self._finished = [*self._finished, *self._pool.take_finished()]
+        if called := [item for item in self._finished if item.was_called]:
+            self._processor.run_items(called)
+
+    def _settle(self) -> Counter[Outcome]:
+        """Record and acknowledge the finished items, then raise any error of the pool."""
+        self._record()
+        counts = Counter[Outcome]()
+        if items := self._finished:
+            self._finished = []
+            self._forget(items)
+            started, self._settled_at = self._settled_at, time.monotonic()
+            seconds = min(self._settled_at - started, self._pool.item_seconds * len(items))  # excludes idle time
+            counts = self._settlement.settle(items, seconds)
+        if error := self._pool.take_error():
+            raise error
+        return counts
+
+    def _forget(self, items: list[Item]) -> None:
+        for item in items:
+            del self._items[id(item.delivery)]

@@ -1,0 +1,310 @@
+"""Start the backlog's items within the limits on concurrency and connections, and collect their results.
+
+Whichever thread finishes an item starts the next one, so handlers do not wait while the reader waits for a server.
+Transactional items run in *chunks*: consecutive items that share a connection and a disk flush. A chunk is short. If
+one of its handlers turns out to be slow, the other items leave it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import heapq
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from consumer.processing.aio.event_loop import handler_loop
+from consumer.processing.outcomes import HELD, SET_ASIDE, Item
+from consumer.processing.processor import Processor
+from consumer.settings import ConsumerSettings
+from consumer.worker.batch_size import GROUP_BYTES
+from consumer.worker.deliveries import Deliveries
+from consumer.worker.running.progress import ProgressReporter
+from consumer.worker.running.threads import HandlerThreads
+from consumer.worker.running.waiting import Backlog, Entry
+from outbox.transport import Delivery
+from outbox.transport.types import bytes_of
+
+#: Target duration of a chunk, and the duration after which it starts no further item.
+_CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
+#: Chunks that start together also finish together, and then queue for the GIL while their connections are idle. Starts
+#: are therefore spaced by this share of their average interval, up to a limit in seconds.
+_SPACING_SHARE, _MAX_SPACING_SECONDS = 0.85, 0.0025
+#: Weight of the latest chunk or call in the moving average of handler time.
+_LATEST_WEIGHT = 0.25
+
+
+class HandlerPool:
+    """Runs up to `concurrency` handlers, of which up to `connections` are transactional. Thread-safe.
+
+    A new pool is suspended. It also suspends itself when a chunk raises, which `take_error` then reports.
+
+    Attributes:
+        item_seconds: Moving average of the time per item, excluding batch handlers. Infinite until it is measured.
+    """
+
+    def __init__(
+        self, processor: Processor, progress: ProgressReporter, deliveries: Deliveries, settings: ConsumerSettings
+    ) -> None:
+        self._processor, self._progress, self._deliveries = processor, progress, deliveries
+        self._concurrency, self._connections = settings.concurrency, settings.handler_connections
+        self._batch_size = settings.batch_size
+        self._changed = threading.Condition(threading.Lock())  # guards everything below
+        self._backlog = Backlog()
+        self._threads = HandlerThreads()
+        self._processors: list[Processor] = []  # one per connection
+        self._idle_processors: list[Processor] = []
+        self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
+        # Calls start from the worker's context, because the task that starts one has often just run another.
+        self._context = contextvars.Context()
+        self._chunks: dict[Processor, list[Entry]] = {}
+        self._started = 0  # see `_weight`
+        self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
+        self._finished: list[Item] = []
+        self._error: BaseException | None = None
+        self._is_suspended, self._is_closed, self._is_isolating = True, False, False
+        self._last_start = 0.0  # of a chunk, by `time.monotonic`; may be in the future
+        self.item_seconds = math.inf
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
+    @property
+    def ready(self) -> int:
+        """The number of items that wait only for a free handler or connection."""
+        return self._backlog.ready
+
+    @property
+    def load(self) -> int:
+        """The number of items that are running or ready. It excludes those that wait for an earlier one."""
+        return self._started + self._backlog.ready
+
+    @property
+    def waiting_seconds(self) -> float:
+        """The age of the oldest ready item."""
+        with self._changed:
+            heads = [heap[0].added_at for heap in (self._backlog.transactional, self._backlog.direct) if heap]
+        return time.monotonic() - min(heads) if heads else 0.0
+
+    def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
+        """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone."""
+        with self._changed:
+            self._context = contextvars.copy_context()
+            for item in items:
+                self._backlog.add(item, item.delivery is suspect)
+            self._is_suspended = self._is_closed or self._error is not None
+            self._start_ready()
+
+    def suspend(self, *, permanently: bool = False) -> None:
+        """Start nothing until the next `submit`."""
+        with self._changed:
+            self._is_suspended, self._is_closed = True, self._is_closed or permanently
+
+    def set_aside_hot_keys(self, seconds: float) -> None:
+        """See `Backlog.set_aside_hot_keys`."""
+        with self._changed:
+            self._backlog.set_aside_hot_keys(seconds)
+
+    def relieve(self) -> None:
+        """Take the other items out of each chunk with a slow call, and confirm those that have an outcome."""
+        detached: list[Entry] = []
+        with self._changed:
+            for processor, entries in self._chunks.items():
+                if len(entries) > 1 and (others := set(processor.detach(_MAX_CHUNK_SECONDS) or ())):
+                    detached += [entry for entry in entries if entry.item in others]
+                    entries[:] = [entry for entry in entries if entry.item not in others]
+            self._running += bool(detached)
+        if detached:
+            error = _error_of(self._processor.confirm, [entry.item for entry in detached])
+            with self._changed:
+                self._finish(detached, 0.0, error)
+
+    def withdraw(self, is_wanted: Callable[[Item], bool] = lambda _: True) -> list[Item]:
+        """Remove and return the waiting items that `is_wanted` selects."""
+        with self._changed:
+            withdrawn = []
+            for entry in self._backlog.clear():
+                if is_wanted(entry.item):
+                    withdrawn.append(entry.item)
+                else:
+                    self._backlog.add(entry.item, entry.is_isolated)
+            return withdrawn
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to `seconds` for a finished item or an error, and return whether there is one."""
+        with self._changed:
+            if not (self._finished or self._error):
+                self._changed.wait(seconds)
+            return bool(self._finished or self._error)
+
+    def take_finished(self) -> list[Item]:
+        """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded.
+
+        Items that wait behind a HELD item of their ordering key are returned as HELD too. Settle them before the next
+        `submit`, so that `LockedKeys` keeps later deliveries of the key out of the pool.
+        """
+        with self._changed:
+            finished, self._finished = self._finished, []
+            for successor in self._backlog.remove_locked():
+                successor.item.outcome = HELD
+                finished.append(successor.item)
+        return finished
+
+    def take_error(self) -> BaseException | None:
+        """Return the first error since the last call. The items of its chunk are back in the backlog."""
+        with self._changed:
+            error, self._error = self._error, None
+        return error
+
+    def abort(self) -> None:
+        """Roll back all open transactions, and begin no other."""
+        self.suspend(permanently=True)
+        for processor in self._processors:
+            processor.abort()
+
+    def close(self) -> None:
+        with self._changed:
+            self._is_suspended = self._is_closed = True
+            self._threads.close()
+
+    # --- with the lock held ---
+
+    def _start_ready(self) -> None:
+        backlog, asynchronous = self._backlog, []
+        while not (self._is_suspended or self._is_isolating) and self._running < self._concurrency:
+            has_connection = self._idle_processors or len(self._processors) < self._connections
+            heaps = [heap for heap in (backlog.direct, backlog.transactional if has_connection else None) if heap]
+            heap = min(heaps, key=lambda each: each[0], default=None)
+            if heap is None or (heap[0].is_isolated and self._running):
+                break
+            handler = heap[0].item.handler
+            needs_thread = heap is backlog.transactional or not (handler and handler.asynchronous)
+            if needs_thread and not self._threads.reserve(self._busy_threads + 1, self._context):
+                break
+            entries = self._take_chunk(heap) if heap is backlog.transactional else [heapq.heappop(heap)]
+            self._deliveries.start([entry.item.delivery for entry in entries])
+            self._started += _weight(entries)
+            self._running, self._busy_threads = self._running + 1, self._busy_threads + needs_thread
+            self._is_isolating = entries[0].is_isolated
+            if heap is backlog.transactional:
+                self._chunks[processor := self._take_processor()] = entries
+                self._threads.submit(partial(self._run_chunk, entries, processor, self._start_delay()))
+            elif needs_thread:
+                self._threads.submit(partial(self._call, entries[0]))
+            else:
+                asynchronous.append(entries[0])
+        if asynchronous:
+            handler_loop().call_soon_threadsafe(self._create_tasks, asynchronous, context=self._context.copy())
+
+    def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
+        """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size.
+
+        Entries that join or leave a key's backlog are followed by the next ones of that key instead.
+        """
+        limit = min(math.ceil(len(heap) / self._connections), self._batch_size)
+        first = heapq.heappop(heap)
+        is_parking = first.item.stage is SET_ASIDE
+        source: list[Entry] | deque[Entry] = heap
+        if first.item.ordering_key and (is_parking or first.item.leased_retry) and self._backlog.successors(first):
+            source, limit = self._backlog.successors(first), self._batch_size
+        chunk, singles, size = [first], int(first.item.is_single), bytes_of([first.item.delivery])
+        while source and len(chunk) < limit and not (first.is_isolated or source[0].is_isolated):
+            item = source[0].item
+            singles, size = singles + item.is_single, size + bytes_of([item.delivery])
+            is_long = singles * self.item_seconds > _CHUNK_SECONDS and not is_parking
+            if size > GROUP_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
+                break
+            chunk.append(heapq.heappop(heap) if isinstance(source, list) else source.popleft())
+        return chunk
+
+    def _start_delay(self) -> float:
+        """Reserve the next chunk's start time, and return the seconds until then."""
+        spacing = min(_SPACING_SHARE * self.item_seconds / self._connections, _MAX_SPACING_SECONDS)
+        now = time.monotonic()
+        self._last_start = max(now, self._last_start + spacing)
+        return self._last_start - now
+
+    def _take_processor(self) -> Processor:
+        if self._idle_processors:
+            return self._idle_processors.pop()
+        self._processors.append(self._processor.for_another_thread(self._progress.concurrent_handler()))
+        return self._processors[-1]
+
+    def _finish(self, entries: list[Entry], seconds: float, error: BaseException | None) -> None:
+        """Move a chunk's or call's entries out of the running state, and start the next ones."""
+        # After an error, outcomes may not be durable.
+        finished = [] if error else [entry for entry in entries if entry.item.outcome or entry.item.was_called]
+        unfinished = entries if error else [e for e in entries if not (e.item.outcome or e.item.was_called)]
+        self._deliveries.put_back([entry.item.delivery for entry in unfinished])
+        self._backlog.end(finished, unfinished)
+        self._finished += [entry.item for entry in finished]
+        self._started -= _weight(entries)
+        if seconds and (done := len(finished)) and finished[0].item.stage is not SET_ASIDE:
+            known = self.item_seconds if self.item_seconds < math.inf else seconds / done
+            self.item_seconds = (1 - _LATEST_WEIGHT) * known + _LATEST_WEIGHT * seconds / done
+        self._running, self._is_isolating = self._running - 1, False
+        if error:
+            self._error, self._is_suspended = self._error or error, True
+        self._start_ready()
+        self._changed.notify()
+
+    # --- in a handler's thread or on the event loop ---
+
+    def _run_chunk(self, entries: list[Entry], processor: Processor, delay: float) -> None:
+        if delay:
+            threading.Event().wait(delay)  # time.sleep fails under libfaketime
+        deadline, started = math.inf, time.monotonic()
+
+        def after_unit() -> None:  # the first unit always runs, however long the connection takes
+            nonlocal deadline
+            deadline = started + _MAX_CHUNK_SECONDS
+
+        def should_stop() -> bool:
+            return self._is_suspended or time.monotonic() > deadline
+
+        error = _error_of(processor.run_items, [entry.item for entry in entries], should_stop, after_unit)
+        with self._changed:
+            del self._chunks[processor]
+            self._idle_processors.append(processor)
+            self._busy_threads -= 1
+            self._finish(entries, processor.handler_seconds, error)
+
+    def _call(self, entry: Entry) -> None:
+        started = time.monotonic()
+        error = _error_of(self._processor.direct.call, entry.item, self._progress.concurrent_handler())
+        with self._changed:
+            self._busy_threads -= 1
+            self._finish([entry], time.monotonic() - started, error)
+
+    def _create_tasks(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            task = asyncio.create_task(self._call_async(entry))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _call_async(self, entry: Entry) -> None:
+        started, error = time.monotonic(), None
+        try:
+            await self._processor.direct.call_async(entry.item, self._progress.concurrent_handler())
+        except BaseException as caught:
+            error = caught
+        with self._changed:
+            self._finish([entry], time.monotonic() - started, error)
+
+
+def _error_of(call: Callable[..., None], *arguments: object) -> BaseException | None:
+    try:
+        call(*arguments)
+    except BaseException as error:
+        return error
+    return None
+
+
+def _weight(entries: list[Entry]) -> int:
+    """Count the entries that could run at the same time."""
+    return len({entry.number if entry.key is None else entry.key for entry in entries})

@@ -1,0 +1,123 @@
+"""Report a worker's progress to its heartbeat, shared state, batch sizer and observer."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from consumer.processing.outcomes import APPLIED, Item, Outcome
+from consumer.worker.batch_size import BatchSizer
+from consumer.worker.context import WorkerContext
+from consumer.worker.running.slow_handlers import HandlerCall, SlowHandlerLog
+from outbox.telemetry import Applied, Durations, Outcomes
+from outbox.transport import Delivery
+
+_log = logging.getLogger("consumer.worker")
+
+
+class ProgressReporter:
+    """Records handler calls, transactions and groups. Running deliveries are recorded only in `shared` state."""
+
+    def __init__(self, context: WorkerContext, sizer: BatchSizer, *, shared: bool) -> None:
+        self._consumer, self._state = context.consumer, context.state
+        self._observe, self._observed = context.observe, context.observed
+        self._sizer, self._shared = sizer, shared
+        self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds, self._respond)
+        self._settings = context.settings
+        self._has_applied = False  # since startup
+        self._call: HandlerCall | None = None  # the call in the worker's own thread
+        self._concurrent: dict[HandlerCall, list[Delivery]] = {}
+        self._concurrent_lock = threading.Lock()
+
+    def handler_running(self, items: Sequence[Item]) -> None:
+        """Record the start of a handler call in the worker's own thread, or its end if `items` is empty."""
+        if self._shared:
+            self._state.running([item.delivery for item in items])
+        self._sizer.handler_started(items)
+        self._call = call = self._track(self._call, items)
+        if call:
+            self._state.heartbeat.enter_operation(str(call), call.grace_seconds)
+        else:
+            self._state.heartbeat.exit_operation()
+
+    def concurrent_handler(self) -> Callable[[Sequence[Item]], None]:
+        """Return the equivalent of `handler_running` for the calls of one other thread or task."""
+        call: HandlerCall | None = None
+
+        def running(items: Sequence[Item]) -> None:
+            nonlocal call
+            previous, call = call, self._track(call, items)
+            if self._shared:
+                with self._concurrent_lock:
+                    if previous:
+                        del self._concurrent[previous]
+                    if call:
+                        self._concurrent[call] = [item.delivery for item in items]
+                    deliveries = [each for some in self._concurrent.values() for each in some]
+                    self._state.running(deliveries, concurrent=len(self._concurrent) > 1)
+
+        return running
+
+    def report_concurrent_handlers(self) -> None:
+        """Name the oldest running call in the health checks."""
+        if call := self._slow_handlers.oldest():
+            self._state.heartbeat.record_other_operation(str(call), call.started)
+        else:
+            self._state.heartbeat.exit_operation()
+
+    def _respond(self, slow_calls: int) -> None:
+        """From another thread: keep the worker live during a call, but not ready while slow calls fill every slot."""
+        settings = self._settings
+        slots = settings.handler_connections if self._consumer.is_transactional else settings.concurrency
+        self._state.heartbeat.record_blocked(slow_calls >= min(slots, settings.concurrency))
+        if self._call:
+            self._state.heartbeat.extend_operation(settings.standstill_seconds)
+
+    def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
+        if previous:
+            self._slow_handlers.end(previous)
+        if not (items and (event := items[0].event) and (handler := items[0].handler)):
+            return None
+        call = HandlerCall(handler, event, len(items), time.monotonic())
+        self._slow_handlers.begin(call)
+        return call
+
+    def transaction_finished(self) -> None:
+        """Record progress after each transaction."""
+        self._state.heartbeat.record_progress()
+        self._sizer.transaction_finished()
+
+    def group_finished(self, items: Sequence[Item], counts: Counter[Outcome], seconds: float) -> None:
+        """Log and measure a group's outcomes."""
+        if counts[APPLIED] and not self._has_applied:  # log only the first success
+            self._has_applied = True
+            _log.info(
+                "consumer %s applied its first events since startup: %d",
+                self._consumer.name,
+                counts[APPLIED],
+                extra={"action": "first_applied", "events": counts[APPLIED]},
+            )
+        self._observe(Outcomes(self._consumer.name, {str(k): n for k, n in counts.items()}, seconds))
+        if self._observed and counts[APPLIED]:
+            self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
+        _log.debug(
+            "processed %d deliveries in %.3f s: %s",
+            len(items),
+            seconds,
+            ", ".join(f"{n} {outcome}" for outcome, n in counts.items()),
+            extra={"action": "batch"},
+        )
+
+
+def _ages(items: Iterable[Item]) -> Iterator[float]:
+    """Yield the seconds since each applied event was recorded or each job was due. Skips IDs other than UUIDv7."""
+    now = time.time()
+    for item in items:
+        if item.outcome is APPLIED and item.event:
+            number, due = item.event.id.int, item.event.run_at
+            if number >> 76 & 0xF == 7:
+                since = (number >> 80) / 1000
+                yield max(0.0, now - (max(since, due.timestamp()) if due else since))
