@@ -60,7 +60,7 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
         SettingsError: `schema` is invalid, or the database is not PostgreSQL.
     """
     arguments = _arguments(scope, key)
-    statement = ledger.claim_key(check_schema(schema))
+    statement = ledger.insert_key(check_schema(schema))
     connection = drivers.connection_of(session, "first_time")
     if not drivers.is_postgresql(connection):
         for interceptor in drivers.interceptors[::-1]:
@@ -92,7 +92,7 @@ async def first_time_async(
         )
     connection: Any = session
     arguments = _arguments(scope, key)
-    statement = ledger.claim_key(check_schema(schema))
+    statement = ledger.insert_key(check_schema(schema))
     drivers.refuse_async_autocommit(connection)
     with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.AsyncConnection):

@@ -201,7 +201,7 @@ def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -
         )
     )
     with (
-        monitored(settings, Health(worker.pulses, settings.standstill_seconds, settings.prefix), metrics),
+        monitored(settings, Health(worker.heartbeats, settings.standstill_seconds, settings.prefix), metrics),
         draining(worker, settings.drain_seconds) as stop,
         service_lifecycle(stop, lambda: examine_all(consumers, settings), strict=settings.strict),
     ):

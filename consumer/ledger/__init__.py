@@ -24,7 +24,7 @@ from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
 from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
 from consumer.ledger.operations import Operations, registered_queues
-from consumer.ledger.processed import ClaimResult, ProcessedMessages, claim_key
+from consumer.ledger.processed import InsertResult, ProcessedMessages, insert_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.selection import FailedMessage, Selection
@@ -35,12 +35,12 @@ __all__ = [
     "KEY_BLOCKED",
     "MAX_EVENT_BYTES",
     "TRUNCATED_BYTES",
-    "ClaimResult",
     "Connection",
     "DeadLetter",
     "DeadLetters",
     "Entity",
     "FailedMessage",
+    "InsertResult",
     "LeasedRetry",
     "Ledger",
     "LedgerPartitions",
@@ -54,7 +54,7 @@ __all__ = [
     "ScheduledRetry",
     "Selection",
     "Versions",
-    "claim_key",
+    "insert_key",
     "registered_queues",
     "size",
 ]

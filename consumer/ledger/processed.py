@@ -29,11 +29,11 @@ from consumer.ledger.statements import (
 from consumer.ledger.versions import Entity
 
 #: A statement with ``$n`` placeholders, and its values.
-Claim = tuple[str, list[str]]
+Insert = tuple[str, list[str]]
 
 
-class ClaimResult(enum.Enum):
-    """The result of `ProcessedMessages.claim_one`."""
+class InsertResult(enum.Enum):
+    """The result of `ProcessedMessages.insert_one`."""
 
     DUPLICATE = b"0"
     OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or early, or the key is blocked
@@ -47,7 +47,7 @@ class ProcessedMessages(ConsumerQueries):
         super().__init__(consumer, schema)
         self._tag = f"* consumer {consumer}"  # the marker comes first because PostgreSQL truncates long names
 
-    def claim(
+    def insert(
         self,
         connection: Connection,
         ids: Iterable[uuid.UUID],
@@ -67,12 +67,12 @@ class ProcessedMessages(ConsumerQueries):
             ORDER BY n
             ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
         """
-        return self._insert(connection, statement, ids, lock_timeout_seconds, outcome)
+        return self._insert_many(connection, statement, ids, lock_timeout_seconds, outcome)
 
-    def claim_waiting(
+    def insert_waiting(
         self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
     ) -> set[uuid.UUID]:
-        """Like `claim`, for events locked by `Retries.lock`. Return the IDs whose ledger row was waiting or missing."""
+        """Like `insert`, for events locked by `Retries.lock`. Return those whose row was waiting or missing."""
         statement = """
             INSERT INTO {processed_messages} AS p (consumer, outcome, event_id)
             SELECT %s, %s, event_id
@@ -82,83 +82,91 @@ class ProcessedMessages(ConsumerQueries):
             ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
             WHERE p.outcome = 'waiting' RETURNING event_id
         """
-        return self._insert(connection, statement, ids, lock_timeout_seconds, "applied")
+        return self._insert_many(connection, statement, ids, lock_timeout_seconds, "applied")
 
-    def _insert(
+    def _insert_many(
         self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_seconds: float, outcome: str
     ) -> set[uuid.UUID]:
         # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
         columns = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
         wanted = set(ids)
         parameters = milliseconds(lock_seconds), self.consumer, outcome, self._tag, uuid_array(wanted), len(wanted)
-        [(count, claimed)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
-        return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, claimed)))
+        [(count, inserted)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
+        return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, inserted)))
 
     # Without CTEs, which would double the time to plan it. A duplicate yields no row, and runs no handler that would
     # need lock_timeout restored.
-    _CLAIM_UNORDERED = """
+    _INSERT_UNORDERED = """
         INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid
         WHERE concat(
             set_config('consumer.lock_timeout', current_setting('lock_timeout'), true),
             set_config('lock_timeout', $1, true), set_config('application_name', $2, true),
-            set_config('consumer.claim', '0', true)) <> ''
+            set_config('consumer.inserted', '0', true)) <> ''
         ON CONFLICT (consumer, event_id) DO NOTHING
-        RETURNING set_config('consumer.claim', '2', true),
+        RETURNING set_config('consumer.inserted', '2', true),
                   set_config('lock_timeout', current_setting('consumer.lock_timeout'), true)
     """
     # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
-    _CLAIM_ONE = """
+    _INSERT_ONE = """
         WITH before AS MATERIALIZED (
             SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', $1, true),
                    set_config('application_name', $2, true)
-        ), claimed AS (
+        ), inserted AS (
             INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
             ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
         )"""
-    _CLAIM_ORDERED = (
-        _CLAIM_ONE
+    _INSERT_ORDERED = (
+        _INSERT_ONE
         + """, advanced AS (
             INSERT INTO {entity_versions} AS v (consumer, topic, type, key, version)
-            SELECT $3, $5::text, $6::text, $7::text, CASE WHEN $6 <> '' OR $8::bigint = 1 THEN $8 END FROM claimed
+            SELECT $3, $5::text, $6::text, $7::text, CASE WHEN $6 <> '' OR $8::bigint = 1 THEN $8 END FROM inserted
             ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = $8, updated_at = now()
             WHERE CASE WHEN $6 = '' THEN coalesce(v.version, 0) = $8 - 1 ELSE coalesce(v.version < $8, true) END
             RETURNING version
         )
-        SELECT set_config('consumer.claim', result::text, true), set_config('lock_timeout', lock_timeout, true)
+        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
         FROM before, (
-            SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM claimed) c
+            SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM inserted) c
         ) AS r (result)
         """
     )
-    _CLAIM_KEYED = (
-        _CLAIM_ONE
+    _INSERT_KEYED = (
+        _INSERT_ONE
         + """
-        SELECT set_config('consumer.claim', result::text, true), set_config('lock_timeout', lock_timeout, true)
+        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
         FROM before, (
             SELECT CASE
                 WHEN count(*) = 0 THEN 0
                 WHEN EXISTS (SELECT FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6) THEN 1
                 WHEN pg_advisory_xact_lock($7::bigint)::text = '' THEN 2
-            END FROM claimed
+            END FROM inserted
         ) AS r (result)
         """
     )
 
-    def claim_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Claim:
-        """Like `claim_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
+    def insert_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Insert:
+        """Like `insert_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex, *key]
-        return qualify(self.schema, self._CLAIM_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
+        return qualify(self.schema, self._INSERT_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
 
-    def claim_one(self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float) -> Claim:
-        """Return a statement (``$n`` placeholders) and its values: `claim` for one event, yielding a `ClaimResult`.
+    def insert_one(
+        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
+    ) -> Insert:
+        """Return a statement (``$n`` placeholders) and its values: `insert` for one event, yielding an `InsertResult`.
 
         No row also means a duplicate. With an entity, it also locks the version row, and advances it if `version` is
         in order.
         """
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
         if entity is None:
-            return qualify(self.schema, self._CLAIM_UNORDERED), values
-        return qualify(self.schema, self._CLAIM_ORDERED), [*values, entity.topic, entity.type, entity.key, str(version)]
+            return qualify(self.schema, self._INSERT_UNORDERED), values
+        return qualify(self.schema, self._INSERT_ORDERED), [
+            *values,
+            entity.topic,
+            entity.type,
+            entity.key,
+            str(version),
+        ]
 
     def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
         """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
@@ -178,7 +186,7 @@ class ProcessedMessages(ConsumerQueries):
         return qualify(self.schema, statement), [milliseconds(lock_timeout_seconds), self.consumer, array]
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
-        """Set an outcome other than ``applied`` on ledger rows that this transaction claimed."""
+        """Set an outcome other than ``applied`` on ledger rows that this transaction inserted."""
         statement = """
             UPDATE {processed_messages} SET outcome = %s, processed_at = now()
             WHERE consumer = %s AND event_id = ANY (%s::uuid[])
@@ -197,7 +205,7 @@ class ProcessedMessages(ConsumerQueries):
             yield from cursor
 
 
-def claim_key(schema: str) -> str:
+def insert_key(schema: str) -> str:
     """Return the statement for `consumer.first_time`. It yields a row if ``name`` and ``id`` are new.
 
     It runs on any driver connection. A second transaction with the same key waits for the first, subject to its own

@@ -177,7 +177,7 @@ class Retries(ConsumerQueries):
         return {row_id for (row_id,) in self._run(connection, statement, parameters) if row_id}
 
     def schedule(self, connection: Connection, retries: Sequence[ScheduledRetry]) -> None:
-        """Insert or update the message_failures rows of events that this transaction has claimed."""
+        """Insert or update the message_failures rows of events whose ledger rows this transaction has written."""
         insert = """
             INSERT INTO {message_failures} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,

@@ -6,17 +6,17 @@ import hashlib
 import re
 from functools import lru_cache
 
-from consumer.ledger.processed import Claim
+from consumer.ledger.processed import Insert
 from consumer.ledger.statements import with_literals
 
-#: Follows a claim, and yields as many rows as the value of its `ClaimResult`. Some drivers report only the row count of
-#: a script's last statement.
-_STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.claim')::int)"
+#: Follows an insert, and yields as many rows as the value of its `InsertResult`. Some drivers report only the row
+#: count of a script's last statement.
+_STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.inserted')::int)"
 #: Inserts in a chain before the rest are prepared, which costs as much as planning a few.
 _PREPARE_AFTER = 4
 
 
-class ClaimScripts:
+class InsertScripts:
     """The inserts of a chain of transactions (``COMMIT AND CHAIN``).
 
     A chain keeps its server connection, even behind a pooler, so it can rely on the statements that it has prepared.
@@ -33,10 +33,10 @@ class ClaimScripts:
     def end_chain(self) -> None:
         self._length, self._prepared = 0, set[str]()
 
-    def script(self, claim: Claim, between: str) -> list[str]:
-        """Return the insert, `between`, and a statement whose row count is the `ClaimResult`."""
+    def script(self, first: Insert, between: str) -> list[str]:
+        """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
         self._length += 1
-        statement, values = claim
+        statement, values = first
         if not (self.may_prepare and self._length > _PREPARE_AFTER):
             literals = {str(n): value for n, value in enumerate(values, 1)}
             return [with_literals(_template(statement), literals), between, _STORED_RESULT]

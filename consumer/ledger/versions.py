@@ -5,7 +5,7 @@ Invariants:
 * A version is locked before the handler runs, and advanced in the same transaction as the effect.
 * Versions are locked in key order, so overlapping batches do not deadlock.
 
-For a single event, `ProcessedMessages.claim_one` does both in the statement that inserts the ledger row.
+For a single event, `ProcessedMessages.insert_one` does both in the statement that inserts the ledger row.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
-from consumer.ledger import ClaimResult, Connection, Entity, Ledger
+from consumer.ledger import Connection, Entity, InsertResult, Ledger
 from consumer.processing.on_dead import resolve_dead_letters
 from consumer.processing.outcomes import (
     APPLIED,
@@ -39,7 +39,7 @@ _MIN_LOCK_WAIT_SECONDS = 0.01
 class LockWait:
     """The lock time-out of ledger statements, in `seconds`.
 
-    It halves on each time-out and doubles after a group without one. A healthy process is waited for, while a frozen
+    It halves on each time-out and doubles after a fetch without one. A healthy process is waited for, while a frozen
     one that locks hundreds of rows does not cost the full time-out for each.
     """
 
@@ -59,34 +59,34 @@ class Bookkeeper:
     def __init__(self, consumer: Consumer, ledger: Ledger, limits: ProcessingLimits, lock_wait: LockWait) -> None:
         self._consumer, self._ledger, self._limits, self.lock_wait = consumer, ledger, limits, lock_wait
 
-    def write(self, raw: Connection, unit: Unit, claim: ClaimResult | None) -> dict[Item, Outcome]:
+    def write(self, raw: Connection, unit: Unit, inserted: InsertResult | None) -> dict[Item, Outcome]:
         """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
 
         Args:
-            claim: The result of `Ledger.processed.claim_one`, if it was sent with BEGIN.
+            inserted: The result of `Ledger.processed.insert_one`, if it was sent with BEGIN.
         """
         if unit[0].stage is SET_ASIDE:
             return self._park(raw, unit)
-        if claim is ClaimResult.DUPLICATE:
+        if inserted is InsertResult.DUPLICATE:
             return {unit[0]: DUPLICATE}
-        if claim is ClaimResult.READY:
+        if inserted is InsertResult.READY:
             if entity := unit[0].entity:
                 self._wake_successors(raw, {entity: unit[0].version})
             return {unit[0]: APPLIED}
         owned = self._lock_leases(raw, unit)
         outcomes = dict.fromkeys(owned, DUPLICATE)
-        claimed = unit if claim is ClaimResult.OUT_OF_ORDER else self._claim(raw, owned)
-        outcomes.update((item, self._decide(item)) for item in claimed)
-        if claimed and outcomes[claimed[0]] is APPLIED and self._is_blocked(raw, claimed[0]):
-            outcomes[claimed[0]] = park_behind_key(claimed[0])
-        elif unit[0].entity and unit[0].is_runnable and claimed:
-            outcomes |= self._advance_versions(raw, claimed)
+        fresh = unit if inserted is InsertResult.OUT_OF_ORDER else self._insert(raw, owned)
+        outcomes.update((item, self._decide(item)) for item in fresh)
+        if fresh and outcomes[fresh[0]] is APPLIED and self._is_blocked(raw, fresh[0]):
+            outcomes[fresh[0]] = park_behind_key(fresh[0])
+        elif unit[0].entity and unit[0].is_runnable and fresh:
+            outcomes |= self._advance_versions(raw, fresh)
         outcomes |= resolve_dead_letters(self._consumer, outcomes)
         self._store(
             raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
         )
-        if claimed:
-            self._update_key_backlog(raw, claimed[0], outcomes[claimed[0]])
+        if fresh:
+            self._update_key_backlog(raw, fresh[0], outcomes[fresh[0]])
         return dict.fromkeys(unit, DUPLICATE) | outcomes
 
     def _park(self, raw: Connection, unit: Unit) -> dict[Item, Outcome]:
@@ -95,7 +95,7 @@ class Bookkeeper:
         for item in unit:
             assert item.event is not None
             items.setdefault(item.event.id, item)
-        inserted = self._ledger.processed.claim(raw, items, self.lock_wait.seconds, "waiting")
+        inserted = self._ledger.processed.insert(raw, items, self.lock_wait.seconds, "waiting")
         new = {event_id: item for event_id, item in items.items() if event_id in inserted}
         if new and (key := unit[0].ordering_key):
             self._ledger.retries.park(raw, [item.delivery for item in new.values()])
@@ -124,21 +124,24 @@ class Bookkeeper:
         ours = self._ledger.retries.lock(raw, leased, self.lock_wait.seconds)
         return [item for item in unit if item.leased_retry is None or item.leased_retry.id in ours]
 
-    def _claim(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
+    def _insert(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
         """Insert the ledger rows, and return the items that are not duplicates."""
         new: dict[uuid.UUID, Item] = {}
         leased: dict[uuid.UUID, Item] = {}
-        claimed = []
+        fresh = []
         for item in items:
             if item.event is None:  # has no ledger row
-                claimed.append(item)
+                fresh.append(item)
             else:
                 (leased if item.leased_retry else new).setdefault(item.event.id, item)
-        for candidates, claim in ((new, self._ledger.processed.claim), (leased, self._ledger.processed.claim_waiting)):
+        for candidates, insert in (
+            (new, self._ledger.processed.insert),
+            (leased, self._ledger.processed.insert_waiting),
+        ):
             if candidates:
-                inserted = claim(raw, candidates, self.lock_wait.seconds)
-                claimed += [item for event_id, item in candidates.items() if event_id in inserted]
-        return claimed
+                inserted = insert(raw, candidates, self.lock_wait.seconds)
+                fresh += [item for event_id, item in candidates.items() if event_id in inserted]
+        return fresh
 
     def _decide(self, item: Item) -> Outcome:
         if item.stage is INVALID or item.event is None:

@@ -5,36 +5,36 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from consumer.ledger import OrderingKey
-from consumer.processing.outcomes import HELD, PARKED, READY, SET_ASIDE, Item, Outcome
+from consumer.processing.outcomes import LOCKED, PARKED, READY, SET_ASIDE, Item, Outcome
 
 
 class StoppedKeys:
-    """The keys that have an unfinished item. Their later items are held or parked without a transaction."""
+    """The keys that have an unfinished item. Their later items are locked or parked without a transaction."""
 
     def __init__(self) -> None:
-        self._held: set[OrderingKey] = set()  # an event has no ledger row, so PostgreSQL would let later ones pass
+        self._locked: set[OrderingKey] = set()  # an event has no ledger row, so PostgreSQL would let later ones pass
         self._blocked: set[OrderingKey] = set()  # a leased event stays in the key's backlog
 
     def reset(self, items: Iterable[Item]) -> None:
         """Recompute the stopped keys from the items' current outcomes."""
-        self._held, self._blocked = set(), set()
+        self._locked, self._blocked = set(), set()
         for item in items:
             if item.outcome is not None:
                 self.record(item)
 
     def record(self, item: Item) -> None:
-        """Stop the item's key if the item is held, or if it was leased and remains in the key's backlog."""
-        if (key := item.ordering_key) is None or not (item.blocks_key or item.outcome is HELD):
+        """Stop the item's key if the item is locked, or if it was leased and remains in the key's backlog."""
+        if (key := item.ordering_key) is None or not (item.blocks_key or item.outcome is LOCKED):
             return
         if item.leased_retry:
             self._blocked.add(key)
-        elif item.outcome is HELD:
-            self._held.add(key)
+        elif item.outcome is LOCKED:
+            self._locked.add(key)
 
     def outcome_of(self, item: Item) -> Outcome | None:
         """Return the outcome of an item that must not run, or None."""
         if item.leased_retry is None:
-            return HELD if self._held and item.ordering_key in self._held else None
+            return LOCKED if self._locked and item.ordering_key in self._locked else None
         return PARKED if item.leased_retry.read_ahead_of in self._blocked else None
 
 

@@ -47,7 +47,7 @@ JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"
 
 
 class Outcome(enum.StrEnum):
-    """The result of processing a delivery. Every outcome except HELD is acknowledged."""
+    """The result of processing a delivery. Every outcome except LOCKED is acknowledged."""
 
     APPLIED = "applied"
     DUPLICATE = "duplicate"  # already in the ledger
@@ -56,12 +56,13 @@ class Outcome(enum.StrEnum):
     DEAD = "dead"  # stored in dead_letters
     RETRY = "retry"  # stored in message_failures for a retry
     PARKED = "parked"  # stored in message_failures until it has a handler and its predecessors are finished
-    HELD = "held"  # left pending, usually because another transaction locks its rows
+    LOCKED = "held"  # left pending, usually because another transaction locks its rows
+    HELD = LOCKED  # its earlier name
 
     __hash__ = str.__hash__  # Enum's is written in Python, and outcomes are counted per delivery
 
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @dataclass(frozen=True, slots=True)

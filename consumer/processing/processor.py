@@ -21,7 +21,7 @@ from consumer.processing.gateway import Gateway
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.outcomes import HELD, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
+from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions
@@ -128,8 +128,8 @@ class Processor:
         finally:
             self._running = None
         self.handler_seconds = runner.single_seconds
-        if held := [item for item in items if item.outcome is HELD]:
-            self.reporter.held(held)
+        if locked := [item for item in items if item.outcome is LOCKED]:
+            self.reporter.locked(locked)
         else:
             self._lock_wait.lengthen()
 
@@ -238,7 +238,7 @@ class Processor:
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
                 item.fail(timeout, Cause.EVENT)
                 self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
-                if item.outcome is HELD:
+                if item.outcome is LOCKED:
                     self.reporter.failure_not_written(item)
         except Exception as error:
             self.reporter.failure_not_written(items[0], error)

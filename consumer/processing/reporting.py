@@ -69,7 +69,7 @@ class Reporter:
             )  # fmt: skip
         self._dead_letters.take_summaries()
 
-    def held(self, items: Sequence[Item]) -> None:
+    def locked(self, items: Sequence[Item]) -> None:
         if self._locked_log.allows():
             _log.warning(
                 "%d deliveries stay pending: another transaction holds their ledger rows or versions (check "

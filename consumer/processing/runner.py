@@ -1,4 +1,4 @@
-"""Run a group of deliveries, one transaction per unit, and recover from the transactions that fail.
+"""Run a fetch, one transaction per unit, and recover from the transactions that fail.
 
 Invariants:
 
@@ -35,8 +35,8 @@ from consumer.processing.outcomes import (
     CALLED,
     DEAD,
     DUPLICATE,
-    HELD,
     IGNORED,
+    LOCKED,
     STALE,
     Cause,
     Item,
@@ -79,7 +79,7 @@ class Callbacks:
 
 
 class Runner:
-    """Processes one group of items. With `durable`, every commit waits for the disk.
+    """Processes the items of one fetch. With `durable`, every commit waits for the disk.
 
     Attributes:
         single_seconds: Time spent in the transactions of handlers that take one event.
@@ -105,7 +105,7 @@ class Runner:
         self._stopped = StoppedKeys()
         self._latest: Outcome | None = None  # of the last unit that ran
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
-        self._needs_barrier = False  # the group must end with a barrier
+        self._needs_barrier = False  # the fetch must end with a barrier
         self._flushed_at = time.monotonic()
         self.single_seconds = 0.0
 
@@ -211,8 +211,8 @@ class Runner:
                 item.outcome = outcome
             return []
         try:
-            claim = transactions.begin(unit)
-            outcomes = self._bookkeeper.write(transactions.raw, unit, claim)
+            inserted = transactions.begin(unit)
+            outcomes = self._bookkeeper.write(transactions.raw, unit, inserted)
             callback = bound_callback(unit[0]) if outcomes[unit[0]] is DEAD else None
             running = [
                 item
@@ -251,7 +251,7 @@ class Runner:
     def _call(self, invocation: _Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]
         for item in items:
-            item.in_doubt = None  # it was claimed again, so the earlier transaction did not commit
+            item.in_doubt = None  # its ledger row was inserted again, so the earlier transaction did not commit
         with HandlerSpan(self._consumer.name, events, errors.for_span) if self._is_traced else nullcontext():
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
@@ -269,7 +269,7 @@ class Runner:
             or _barrier_cannot_verify(outcomes)
         )
         try:
-            last = invocation.deferred if invocation else None
+            last = invocation.returned if invocation else None
             self._transactions.commit(last, durable=durable, following=None if has_hooks else following)
         except psycopg.Error as error:
             if not self._transactions.is_connected:
@@ -303,7 +303,7 @@ class Runner:
         Durable commits are checked too, because a promoted standby may lack them. With `search_duplicates`, items that
         have not run are looked up as well, and settled if they are already in the ledger.
         """
-        skipped = (HELD, IGNORED) if search_duplicates else (HELD, IGNORED, None)
+        skipped = (LOCKED, IGNORED) if search_duplicates else (LOCKED, IGNORED, None)
         checked = {
             item: item.event.id
             for item in items
@@ -329,7 +329,7 @@ class Runner:
                 item.outcome = DUPLICATE
             elif item.outcome and not item.ledger_outcome:
                 self._reporter.commit_lost(item)
-                item.outcome = HELD if item.reverted else None
+                item.outcome = LOCKED if item.reverted else None
                 item.reverted = True
         if before != [item.outcome for item in checked]:
             self._plan()
@@ -376,7 +376,7 @@ class Runner:
             return [unit]
         if not timed_out:
             self._reporter.failure_not_written(item, error)
-        item.outcome = HELD
+        item.outcome = LOCKED
         return []
 
     def _reconnect_or_raise(self, error: Exception) -> None:

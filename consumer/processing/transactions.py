@@ -1,4 +1,4 @@
-"""The PostgreSQL transactions of one group of deliveries, on one connection.
+"""The PostgreSQL transactions of one fetch, on one connection.
 
 One event's COMMIT shares a round trip with the next event's BEGIN and ledger insert. A commit that is not durable is
 lost, together with its ledger row, if PostgreSQL crashes before the next flush. `barrier` forces that flush.
@@ -20,8 +20,8 @@ from psycopg.pq import PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn, PGresult
 
 from consumer.handlers import Registered
-from consumer.ledger import ClaimResult, Connection, Ledger
-from consumer.ledger.processed import Claim
+from consumer.ledger import Connection, InsertResult, Ledger
+from consumer.ledger.processed import Insert
 from consumer.ledger.session import is_changed, limit_statements, set_local
 from consumer.ledger.statements import execute
 from consumer.processing.bookkeeping import LockWait
@@ -52,7 +52,7 @@ class Transactions:
 
     Attributes:
         raw: The psycopg connection of the latest transaction.
-        always_needs_barrier: Even a group whose commits were all durable must end with a barrier.
+        always_needs_barrier: Even a fetch whose commits were all durable must end with a barrier.
         is_reused: A handler ran on the connection before this transaction, and may have left session settings.
     """
 
@@ -88,7 +88,7 @@ class Transactions:
         """Whether the last commit began the next transaction, and that is still open."""
         return self._begun is not None and self.is_connected
 
-    def begin(self, unit: Unit) -> ClaimResult | None:
+    def begin(self, unit: Unit) -> InsertResult | None:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         if self._begun and self._begun[0] is not unit:
             self.rollback()
@@ -109,7 +109,7 @@ class Transactions:
         if isinstance(reply, psycopg.Error):
             raise reply
         self._is_limited = True
-        return ClaimResult(reply.get_value(0, 0)) if reply.ntuples else ClaimResult.DUPLICATE
+        return InsertResult(reply.get_value(0, 0)) if reply.ntuples else InsertResult.DUPLICATE
 
     def invocation(self, handler: Registered) -> Invocation:
         """Prepare a handler call in the open transaction."""
@@ -122,7 +122,7 @@ class Transactions:
             for limit in statement_limit(handler):
                 execute(self.raw, limit)
         connection.begin()
-        return Invocation(handler, connection, self.raw, self._django, may_defer=True)
+        return Invocation(handler, connection, self.raw, self._django, may_return=True)
 
     def repeat(self, run_next: Callable[[], bool], _has_work: Callable[[], bool]) -> None:
         """Run one unit. See `JoinedTransactions.repeat`."""
@@ -203,7 +203,7 @@ class Transactions:
         """Raise DatabaseUnavailable unless the ledger accepts writes."""
         self._connect()
         try:
-            self._ledger.processed.claim(self.raw, ())
+            self._ledger.processed.insert(self.raw, ())
         except psycopg.Error as error:
             self.disconnect()
             raise unavailable(error) from error
@@ -274,10 +274,10 @@ class Transactions:
         return not connection.closed and connection.get_execution_options() is self._options
 
     def _opening(self, unit: Unit) -> list[Statement]:
-        claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
         limit = [Statement(text.encode()) for text in statement_limit(unit[0].handler)]
         try:
-            return [self._begin, self._encode(*claim), *limit] if claim else []
+            return [self._begin, self._encode(*insert), *limit] if insert else []
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
 
@@ -286,14 +286,14 @@ class Transactions:
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
 
-def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Claim | None:
+def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert | None:
     """Return the one statement that prepares a single new event for its handler. Other units need `Bookkeeper`."""
     item = unit[0]
     if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
         return None
     if key := item.ordering_key:
-        return ledger.processed.claim_keyed(item.event.id, key, lock_seconds)
-    return ledger.processed.claim_one(item.event.id, item.entity, item.version, lock_seconds)
+        return ledger.processed.insert_keyed(item.event.id, key, lock_seconds)
+    return ledger.processed.insert_one(item.event.id, item.entity, item.version, lock_seconds)
 
 
 def statement_limit(handler: Registered | None) -> list[str]:

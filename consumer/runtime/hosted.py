@@ -37,7 +37,7 @@ class HostedWorker:
     @property
     def heartbeats(self) -> dict[str, Heartbeat]:
         """The current worker's heartbeats, by loop name."""
-        return {f"{self._consumer.name}/{name}": heartbeat for name, heartbeat in self.worker.pulses.items()}
+        return {f"{self._consumer.name}/{name}": heartbeat for name, heartbeat in self.worker.heartbeats.items()}
 
     def run(self) -> None:
         """See `Worker.run`."""

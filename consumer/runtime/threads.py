@@ -47,15 +47,15 @@ class WorkerPool:
         observer: Observer | None = None,
     ) -> None:
         self._settings = settings
-        self.heartbeats = self.pulses = heartbeats(slots)
+        self.heartbeats = heartbeats(slots)
         worker_settings, suspect_lock = with_unique_name(settings), threading.Lock()
         self._workers = [
             Worker(
                 consumer,
                 worker_settings,
                 observer=observer,
-                note=slot.state,
-                wills=slot.crashes,
+                state=slot.state,
+                crash_records=slot.crashes,
                 suspect_lock=suspect_lock,
             )
             for consumer, slot in zip(consumers, slots, strict=True)

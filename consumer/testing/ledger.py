@@ -18,14 +18,14 @@ class MemoryProcessedMessages:
     def __init__(self) -> None:
         self.outcomes: dict[uuid.UUID, str] = {}
 
-    def claim(
+    def insert(
         self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float, outcome: str = "applied"
     ) -> set[uuid.UUID]:
         fresh = set(ids) - self.outcomes.keys()
         self.outcomes |= dict.fromkeys(fresh, outcome)
         return fresh
 
-    def claim_waiting(self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float) -> set[uuid.UUID]:
+    def insert_waiting(self, _: object, ids: Iterable[uuid.UUID], _lock_seconds: float) -> set[uuid.UUID]:
         self.outcomes |= dict.fromkeys(ids, "applied")  # no other worker can have processed them
         return set(ids)
 

@@ -140,5 +140,5 @@ class Rehearsal:
         transactions = cast(Transactions, self._transactions)
         Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
         self._reporter.add_to_result(items)
-        if any(item.outcome is Outcome.HELD for item in items):
+        if any(item.outcome is Outcome.LOCKED for item in items):
             raise AssertionError("the session's transactions fail, so the failure cannot be recorded; see the log")

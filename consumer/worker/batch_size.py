@@ -1,6 +1,6 @@
-"""Adapt read and group sizes to recent payload sizes and handler times.
+"""Adapt read and fetch sizes to recent payload sizes and handler times.
 
-A group is a set of deliveries that are acknowledged together. Each handler call in it has its own transaction.
+A fetch is a set of deliveries that are acknowledged together. Each handler call in it has its own transaction.
 """
 
 from __future__ import annotations
@@ -14,37 +14,37 @@ from consumer.processing.outcomes import Item
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
 
-#: Target time per group for single-event handlers, estimated from the previous group.
+#: Target time per fetch for single-event handlers, estimated from the previous fetch.
 _BATCH_SECONDS = 0.5
-#: After this time, a group's finished deliveries are acknowledged and its unstarted jobs are released.
+#: After this time, a fetch's finished deliveries are acknowledged and its unstarted jobs are released.
 _OVERRUN_SECONDS = 1.0
 #: A delivery that has waited this long for a free handler is released to other workers, where order allows.
 RELEASE_SECONDS = 1.0
 #: Target total run time of jobs claimed together, estimated from a moving average.
 _PREFETCH_SECONDS = 0.1
-#: Weight of the latest group in that average.
+#: Weight of the latest fetch in that average.
 _LATEST_WEIGHT = 0.25
-#: Divisor of the group size after a crash, so that another crash affects fewer deliveries. The size then grows by an
-#: eighth per group.
+#: Divisor of the fetch size after a crash, so that another crash affects fewer deliveries. The size then grows by an
+#: eighth per fetch.
 _CRASH_DIVISOR = 4
 #: Handler times are unknown at first, so the count starts small and grows at most fourfold per read.
 _FIRST_COUNT: Final = 16
-#: Encoded size of a group. Its events are decoded together, and JSON can take 30 times its size as Python objects.
-GROUP_BYTES: Final = 4 << 20
+#: Encoded size of a fetch. Its events are decoded together, and JSON can take 30 times its size as Python objects.
+FETCH_BYTES: Final = 4 << 20
 
 
 class BatchSizer:
-    """Chooses one worker's read and group sizes.
+    """Chooses one worker's read and fetch sizes.
 
     Args:
-        maximum: Maximum deliveries per group and per read of a stream.
+        maximum: Maximum deliveries per fetch and per read of a stream.
         streams: Number of streams read together.
         after_crash: The previous process crashed, and the cause may be redelivered.
         jobs: The worker reads queues, where unread jobs remain available to other workers.
 
     Attributes:
         count: Deliveries to request per stream.
-        timed_size: Deliveries that fit in a group's target time.
+        timed_size: Deliveries that fit in a fetch's target time.
     """
 
     def __init__(self, maximum: int, streams: int, *, after_crash: bool, jobs: bool) -> None:
@@ -53,35 +53,35 @@ class BatchSizer:
         self.count = 1 if jobs else min(_FIRST_COUNT, maximum)
         self.timed_size = maximum
         self._job_seconds = 0.0  # moving average; 0 if unknown
-        self._began: float | None = None  # start of the group's first single-event handler
-        self._has_run = False  # a transaction in this group has finished
+        self._began: float | None = None  # start of the fetch's first single-event handler
+        self._has_run = False  # a transaction in this fetch has finished
         self._ignore_overrun = False  # ignore the time limit
 
     @property
     def batch(self) -> int:
-        """The maximum number of deliveries in the next group."""
+        """The maximum number of deliveries in the next fetch."""
         return min(self._limit, self.timed_size)
 
-    def group_size(self, fetched: Sequence[Delivery]) -> int:
-        """Return how many of the fetched deliveries form the next group: `batch`, or fewer if they are large."""
-        group = fetched[: self.batch]
-        if bytes_of(group) <= GROUP_BYTES:
-            return len(group)
-        return max(1, sum(total <= GROUP_BYTES for total in accumulate(bytes_of([delivery]) for delivery in group)))
+    def fetch_size(self, fetched: Sequence[Delivery]) -> int:
+        """Return how many of the fetched deliveries form the next fetch: `batch`, or fewer if they are large."""
+        fetch = fetched[: self.batch]
+        if bytes_of(fetch) <= FETCH_BYTES:
+            return len(fetch)
+        return max(1, sum(total <= FETCH_BYTES for total in accumulate(bytes_of([delivery]) for delivery in fetch)))
 
     def record_read(self, found: Sequence[Delivery]) -> None:
         """Update the size of the next read."""
         if size := bytes_of(found):
             room = READ_BYTES * len(found) // size // self._streams
-            # Read only a few groups ahead, leaving the rest to other workers.
+            # Read only a few fetches ahead, leaving the rest to other workers.
             self.count = max(1, min(room, 4 * self.count, self._limit, 4 * self.timed_size))
 
     def begin(self) -> None:
-        """Start a group."""
+        """Start a fetch."""
         self._began, self._has_run = None, False
 
     def handler_started(self, items: Sequence[Item]) -> None:
-        """Start the timer at the group's first single-event handler call."""
+        """Start the timer at the fetch's first single-event handler call."""
         if self._began is None and items and items[0].is_single:
             self._began = time.monotonic()
 
@@ -91,15 +91,15 @@ class BatchSizer:
 
     @property
     def is_overrun(self) -> bool:
-        """Whether to end the group early, so that acknowledgements and unstarted jobs are not delayed."""
+        """Whether to end the fetch early, so that acknowledgements and unstarted jobs are not delayed."""
         if self._began is None or not self._has_run or self._ignore_overrun:
             return False
         return time.monotonic() >= self._began + _OVERRUN_SECONDS
 
     def end(self, items: Sequence[Item], handler_seconds: float) -> None:
-        """Update the sizes from a group's outcomes and the time spent on single-event handlers.
+        """Update the sizes from a fetch's outcomes and the time spent on single-event handlers.
 
-        Per-group overhead and batch handlers are excluded, because smaller groups would only incur them more often.
+        Per-fetch overhead and batch handlers are excluded, because smaller fetches would only incur them more often.
         """
         finished = [item for item in items if item.outcome is not None]
         self._ignore_overrun = self.is_overrun and not finished  # otherwise a slow rollback could repeat forever

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from consumer.ledger import LeasedRetry
-from consumer.processing.outcomes import DUPLICATE, HELD, STALE, Item
+from consumer.processing.outcomes import DUPLICATE, LOCKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.errors import TransportError
@@ -97,7 +97,7 @@ class Deliveries:
 
     def finish(self, items: Sequence[Item]) -> None:
         """Record durable outcomes. A duplicate may finish without having started."""
-        done = {id(item.delivery): item for item in items if item.outcome is not HELD and not item.leased_retry}
+        done = {id(item.delivery): item for item in items if item.outcome is not LOCKED and not item.leased_retry}
         others = [item for item in items if id(item.delivery) not in done] if len(done) < len(items) else []
         with self._lock:
             finished = self._move([item.delivery for item in done.values()], (FETCHED, RUNNING), FINISHED)
@@ -105,7 +105,7 @@ class Deliveries:
             self.forget([item.delivery for item in others])  # a retry's own transaction has ended its lease
         if self._context.consumer.has_queues:
             self._update_statuses(others)
-        if locked := [item.delivery for item in others if item.outcome is HELD]:
+        if locked := [item.delivery for item in others if item.outcome is LOCKED]:
             # They stay pending until their claims expire. Counting them would make them poison messages.
             if uncounted := [replace(d, count=d.count - 1) for d in claimed(locked) if d.count > 1]:
                 self._transport.recount(self._group, self._name, uncounted)
@@ -164,7 +164,7 @@ class Deliveries:
         """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
         by_queue: dict[str, dict[uuid.UUID, Settled]] = defaultdict(dict)
         for item in items:
-            if item.outcome not in (HELD, DUPLICATE, STALE):
+            if item.outcome not in (LOCKED, DUPLICATE, STALE):
                 with suppress(ValueError):  # an external client's entry, without a job ID
                     job = item.event.id if item.event else uuid.UUID(item.delivery.receipt)
                     by_queue[item.delivery.stream][job] = item.settled

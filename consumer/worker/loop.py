@@ -64,10 +64,11 @@ class Worker:
         engine: A SQLAlchemy engine using psycopg, for the ledger and handlers. Default: ``settings.database_url``.
         observer: Receives the measurements of `outbox.telemetry`.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. It must stop the worker.
-        note: Shared memory for the worker's state. Applications omit this and the remaining arguments.
-        wills: Crash records of previous workers, which are recovered first.
+        state: Shared memory for the worker's state. Applications omit this and the remaining arguments.
+        crash_records: Crash records of previous workers, which are recovered first.
         suspects: Whether to lease events that may have crashed a process.
         suspect_lock: Shared by the workers of a process, so that they run one such event at a time.
+        note, wills: Other names for `state` and `crash_records`.
 
     Attributes:
         heartbeats: The worker's heartbeat, for `outbox.telemetry.health`. Also named `pulses`.
@@ -90,7 +91,10 @@ class Worker:
         suspects: bool = True,
         suspect_lock: threading.Lock | None = None,
         on_overdue: Callable[[], None] | None = None,
+        state: WorkerState | None = None,
+        crash_records: Sequence[CrashRecord] = (),
     ) -> None:
+        state, crash_records = state or note, crash_records or wills
         self._process_id = os.getpid()
         self._consumer = consumer
         self._settings = settings
@@ -99,7 +103,7 @@ class Worker:
         self._transport: Transport = transport or create_transport(settings)
         self._own_engine = engine is None
         self._engine = engine or create_engine(consumer.name, settings)
-        self._state = note or WorkerState.private()
+        self._state = state or WorkerState.private()
         self.heartbeats = self.pulses = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self.started = threading.Event()
@@ -123,9 +127,9 @@ class Worker:
         warn_if_undeclared(self._transport, _log)
         self._subscription = subscription = Subscription(context)
         sizer = BatchSizer(
-            settings.batch_size, len(subscription.streams), after_crash=bool(wills), jobs=consumer.has_queues
+            settings.batch_size, len(subscription.streams), after_crash=bool(crash_records), jobs=consumer.has_queues
         )
-        progress = ProgressReporter(context, sizer, shared=note is not None)
+        progress = ProgressReporter(context, sizer, shared=state is not None)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
         gaps = GapTracker(context, subscription)
@@ -137,7 +141,7 @@ class Worker:
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes)
         runner = Dispatcher if settings.concurrency > 1 else SerialRunner
         self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
-        recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, wills)
+        recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
         self._schedule(Maintenance(context, subscription, gaps), recovery)
 
     def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery) -> None:
@@ -274,7 +278,7 @@ class Worker:
         self._limits.check_within(0)
 
     def run_once(self) -> Counter[Outcome]:
-        """Process one group of deliveries and return the counts by outcome.
+        """Process one fetch and return the counts by outcome.
 
         Previously fetched deliveries come first; otherwise new ones alternate with reclaimed ones and retries. Blocks
         for at most ``block_seconds`` when idle. With concurrency, handlers continue after the call, and a later call

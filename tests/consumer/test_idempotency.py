@@ -416,7 +416,7 @@ def test_keys_do_not_collide_with_events(url: str) -> None:
         report = reconcile(consumer, outbox, ledger, since=now - timedelta(days=1), now=now)
         assert (report.compared, list(report.missing), list(report.extra)) == (0, [], [])
         assert stored_outcomes(Ledger(SCOPE), ledger, [event_id]) == {}
-        assert Ledger(SCOPE).processed.claim(ledger, [event_id]) == {event_id}
+        assert Ledger(SCOPE).processed.insert(ledger, [event_id]) == {event_id}
 
 
 def test_keys_are_purged_only_by_consumer_retention(url: str) -> None:

@@ -294,7 +294,7 @@ def test_call_in_progress_is_not_repeated_by_another_worker(deployment: Deployme
         assert payments.blocker.arrived.wait(60)
         process.send_signal(signal.SIGSTOP)
         worker = deployment.worker(charge.billing)
-        eventually(lambda: worker.run_once()[Outcome.HELD], 60)
+        eventually(lambda: worker.run_once()[Outcome.LOCKED], 60)
         assert payments.calls == 1
         process.send_signal(signal.SIGCONT)
         payments.blocker.release()

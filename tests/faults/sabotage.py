@@ -63,7 +63,7 @@ def acknowledges_first() -> None:
 
 
 def _disable_chained_claims() -> None:
-    """Route every event through `ProcessedMessages.claim` and `Versions.lock`, so that one patch covers all events."""
+    """Route every event through `ProcessedMessages.insert` and `Versions.lock`, so that one patch covers all events."""
     _patch(Transactions, "_opening", lambda *_: [])
 
 
@@ -96,19 +96,19 @@ def keeps_no_ledger() -> None:
     """Never insert ledger rows."""
     _disable_chained_claims()
     skips_barrier()  # it would report the missing rows
-    _patch(ProcessedMessages, "claim", lambda _self, _connection, ids, *_: set(ids))
+    _patch(ProcessedMessages, "insert", lambda _self, _connection, ids, *_: set(ids))
 
 
 def forgets_duplicates() -> None:
     """Insert ledger rows, but ignore conflicts."""
     _disable_chained_claims()
-    claim = ProcessedMessages.claim
+    claim = ProcessedMessages.insert
 
     def claim_all(self: ProcessedMessages, connection: Any, ids: Any, *arguments: Any) -> Any:
         claim(self, connection, ids, *arguments)
         return set(ids)
 
-    _patch(ProcessedMessages, "claim", claim_all)
+    _patch(ProcessedMessages, "insert", claim_all)
 
 
 def forgets_versions() -> None:

@@ -12,7 +12,7 @@ from consumer.processing.outcomes import Outcome
 from outbox.transport import Delivery
 from tests.support.wallet import deliveries, entry, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 def bad(handler: Any, **options: Any) -> Consumer:

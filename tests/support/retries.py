@@ -18,7 +18,7 @@ from tests.support.wallet import (
     wallet,
 )
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.fixture

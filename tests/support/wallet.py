@@ -23,7 +23,7 @@ from outbox.transport import Delivery, MemoryTransport
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 Fields = dict[bytes, bytes]
 TABLES = """
     CREATE TABLE public.effects (consumer text, event_id uuid, amount numeric(20,2));

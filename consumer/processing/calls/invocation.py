@@ -37,7 +37,7 @@ class Invocation:
     Args:
         raw: The driver connection under `connection`. Only a `Rehearsal` has one that is not psycopg's.
         django: The Django databases that join the transaction.
-        may_defer: The caller will send `deferred` with COMMIT.
+        may_return: The caller will send `returned` with COMMIT.
     """
 
     def __init__(
@@ -47,20 +47,20 @@ class Invocation:
         raw: Any,
         django: Aliases | None = None,
         *,
-        may_defer: bool = False,
+        may_return: bool = False,
     ) -> None:
         self._handler, self._connection, self._raw = handler, connection, raw
         self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
         self._django = None if django is None else DjangoScope(raw, django)
         self._session: sessions.HandlerSession | None = None
         # The time-out and the wrapper must cover the statement.
-        self._may_defer = may_defer and handler.timeout_seconds is None and handler.around is None
+        self._may_return = may_return and handler.timeout_seconds is None and handler.around is None
         self._hook_context = contextvars.Context()  # replaced by the call's
 
     @property
-    def deferred(self) -> Statement | None:
+    def returned(self) -> Statement | None:
         """The handler's `Execute`, if it has not been sent."""
-        return self._guard.deferred if self._guard else None
+        return self._guard.returned if self._guard else None
 
     @property
     def escaped(self) -> bool:
@@ -194,11 +194,11 @@ class Invocation:
         if session:
             session.flush()
         # Given a list of parameters, SQLAlchemy checks the row counts.
-        if guard and not guard.used and self._may_defer and (is_raw or isinstance(last.parameters, Mapping)):
+        if guard and not guard.used and self._may_return and (is_raw or isinstance(last.parameters, Mapping)):
             query = driver_sql(last.statement, session, self._connection) if session and not is_raw else None
-            if query and guard.defer(self._raw, query, last.parameters):
+            if query and guard.capture(self._raw, query, last.parameters):
                 return
-            guard.deferring = True
+            guard.capturing = True
         execute(last, self._target)
 
 

@@ -35,7 +35,7 @@ class LifespanUser:
         self.release()
 
     def acquire(self) -> None:
-        """Start the lifespan unless it is running. Call this before each group of handler calls.
+        """Start the lifespan unless it is running. Call this before each fetch.
 
         Raises:
             SettingsError: Its start-up failed, or it has ended early.

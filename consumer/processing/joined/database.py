@@ -45,8 +45,8 @@ class Database(ABC):
         """Return the context of a job without a transaction."""
         return nullcontext()
 
-    def end_group(self) -> None:  # noqa: B027 - optional
-        """Do what follows a request, after a group of deliveries."""
+    def end_fetch(self) -> None:  # noqa: B027 - optional
+        """Do what follows a request, after a fetch."""
 
     def close(self) -> None:  # noqa: B027 - optional
         """Close the idle connections that only workers use."""

@@ -38,7 +38,7 @@ class JoinedInvocation:
         engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
     """
 
-    deferred = None
+    returned = None
 
     def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
         self._handler, self._engine, self.loan = handler, engine, loan

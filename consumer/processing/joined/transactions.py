@@ -1,4 +1,4 @@
-"""The transactions of one group of deliveries, on a connection of the application.
+"""The transactions of one fetch, on a connection of the application.
 
 One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
 
@@ -19,9 +19,9 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Registered
-from consumer.ledger import ClaimResult, Connection, Ledger
+from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
-from consumer.ledger.scripts import ClaimScripts
+from consumer.ledger.scripts import InsertScripts
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
@@ -64,7 +64,7 @@ class JoinedTransactions:
         self._invocation: JoinedInvocation | None = None
         # The unit whose transaction the last commit began, and the result of its ledger insert.
         self._begun: tuple[Unit, int] | None = None
-        self._scripts, self._loses_prepared = ClaimScripts(), False
+        self._scripts, self._loses_prepared = InsertScripts(), False
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._catalog, self._catalog_read_at = Catalog(), -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
@@ -75,7 +75,7 @@ class JoinedTransactions:
     def is_connected(self) -> bool:
         return not (self._is_lost or (self._driver and self._driver.is_closed))
 
-    def begin(self, unit: Unit) -> ClaimResult | None:
+    def begin(self, unit: Unit) -> InsertResult | None:
         """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
         self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain or (self._begun and self._begun[0] is not unit):
@@ -91,7 +91,7 @@ class JoinedTransactions:
             self._call(self._driver.begin)
             begun = unit, self._call(self._driver.send, *opening)
         self._ends_with_savepoint = begun is not None
-        return ClaimResult(b"%d" % begun[1]) if begun else None
+        return InsertResult(b"%d" % begun[1]) if begun else None
 
     def connect(self) -> None:
         """Take a connection unless one is checked out, and use it for a transaction."""
@@ -220,7 +220,7 @@ class JoinedTransactions:
         self._release(discard=False)
         self._own.close()
         with suppress(SettingsError):  # `connect` has reported it
-            self._database().end_group()
+            self._database().end_fetch()
 
     def disconnect(self) -> None:
         """Discard both connections."""
@@ -246,9 +246,9 @@ class JoinedTransactions:
             driver.release(self._is_lost)
 
     def _opening(self, unit: Unit) -> list[str]:
-        """Return the statements that prepare a single new event. The last one's row count is the `ClaimResult`."""
-        claim = first_statement(self._ledger, unit, self._lock_wait.seconds)
-        return self._scripts.script(claim, FIRST_SAVEPOINT) if claim else []
+        """Return the statements that prepare a single new event. The last one's row count is the `InsertResult`."""
+        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        return self._scripts.script(insert, FIRST_SAVEPOINT) if insert else []
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None

@@ -45,9 +45,9 @@ class Guard:
     SQLAlchemy ends transactions through these two methods, so this covers its Connection too.
 
     Attributes:
-        deferring: Set this to pass the next statement to `deferred` instead of executing it, provided that it is a
+        capturing: Set this to pass the next statement to `returned` instead of executing it, provided that it is a
             write with parameters and without RETURNING.
-        deferred: The captured statement. The caller sends it with COMMIT.
+        returned: The captured statement. The caller sends it with COMMIT.
         used: A statement was executed.
         escaped: The transaction was ended by SQL that the guard did not see, such as ``UPDATE ...; COMMIT``.
     """
@@ -58,9 +58,9 @@ class Guard:
         self._raw = raw
         self._tag = transaction_tag(raw)
         self._factories = raw.row_factory, raw.cursor_factory
-        self._deferred_query: tuple[Any, Any] = None, None
-        self._rolled_back = self.deferring = self.used = self.escaped = False
-        self.deferred: Statement | None = None
+        self._returned_query: tuple[Any, Any] = None, None
+        self._rolled_back = self.capturing = self.used = self.escaped = False
+        self.returned: Statement | None = None
 
     def __enter__(self) -> None:
         raw: Any = self._raw
@@ -115,16 +115,16 @@ class Guard:
             or raw.pgconn.pipeline_status
         )
 
-    def defer(self, context: AdaptContext, query: str, parameters: Any) -> bool:
-        """Capture a statement in `deferred`, if it is a write without a result. Return whether it was captured."""
+    def capture(self, context: AdaptContext, query: str, parameters: Any) -> bool:
+        """Capture a statement in `returned`, if it is a write without a result. Return whether it was captured."""
         # Cursor subclasses may bind parameters differently, or trace statements.
         if parameters and self._factories[1] is psycopg.Cursor and _is_write_without_result(query):
-            self.deferred, self._deferred_query = bind(context, query, parameters), (query, parameters)
-        return self.deferred is not None
+            self.returned, self._returned_query = bind(context, query, parameters), (query, parameters)
+        return self.returned is not None
 
     @classmethod
     def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
-        """Check a statement before `cursor` executes it. Return True if it was deferred."""
+        """Check a statement before `cursor` executes it. Return True if it was captured."""
         guard = cls._active.get(cursor.connection.connection)  # unwraps the connection that Django is given
         if guard is None:
             return False
@@ -138,13 +138,13 @@ class Guard:
                 f"a handler must not send {found[1].upper()}: the consumer commits when the handler returns. Put work "
                 "that may fail in a savepoint (session.begin_nested() or connection.transaction())"
             )
-        if guard.deferred:  # it was not the last statement after all
-            guard.deferred = None
-            psycopg.Cursor(cursor.connection).execute(*guard._deferred_query)
-        elif guard.deferring and isinstance(query, str | sql.Composable):
-            guard.defer(cursor, statement, parameters)
-        guard.used, guard.deferring = True, False
-        return guard.deferred is not None
+        if guard.returned:  # it was not the last statement after all
+            guard.returned = None
+            psycopg.Cursor(cursor.connection).execute(*guard._returned_query)
+        elif guard.capturing and isinstance(query, str | sql.Composable):
+            guard.capture(cursor, statement, parameters)
+        guard.used, guard.capturing = True, False
+        return guard.returned is not None
 
 
 @lru_cache(maxsize=1024)

@@ -95,7 +95,7 @@ class CrashRecovery:
 
     def _record_crash(self, delivery: Delivery) -> None:
         item = self._processor.record_crash(delivery)
-        if item.outcome in (None, Outcome.HELD):
+        if item.outcome in (None, Outcome.LOCKED):
             self._is_locked = True
             return
         self._state.mark_progress()

@@ -2,7 +2,7 @@
 
 Writes take no lock, and the writer may be killed at any instruction. Each section therefore has a validity byte: 0
 during a write, and the section's kind afterwards. Incomplete sections are ignored. The crash is then unexplained, and
-counts as one delivery of every event that the worker held.
+counts as one delivery of every event that the worker owned.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from consumer.processing.outcomes import APPLIED, DEAD, HELD, PARKED, RETRY, Item, Outcome
+from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
@@ -92,7 +92,7 @@ class Fetcher:
 
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
         """Poll for retries and check the limits when the outcomes of these items require it."""
-        if counts[HELD] and any(item.leased_retry and item.outcome is HELD for item in items):
+        if counts[LOCKED] and any(item.leased_retry and item.outcome is LOCKED for item in items):
             self._retries.postpone()  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:
             self._limits.check_within(self._retries.poll_soon(self._idle))
@@ -105,8 +105,8 @@ class Fetcher:
                 self._retries.poll_soon(idle=True)
 
     def block_locked_keys(self, items: Sequence[Item]) -> list[Item]:
-        """Block the new `Order.KEY` items that are HELD, and return the other items."""
-        locked = {item for item in items if item.outcome is HELD and item.ordering_key and not item.leased_retry}
+        """Block the new `Order.KEY` items that are LOCKED, and return the other items."""
+        locked = {item for item in items if item.outcome is LOCKED and item.ordering_key and not item.leased_retry}
         if locked:
             self._locked.block(locked)
         return [item for item in items if item not in locked]

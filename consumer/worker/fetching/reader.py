@@ -7,7 +7,7 @@ from collections import Counter, deque
 from functools import partial
 from operator import attrgetter
 
-from consumer.worker.batch_size import GROUP_BYTES, BatchSizer
+from consumer.worker.batch_size import FETCH_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.fetching.prefetch import Prefetcher
 from consumer.worker.subscription import Subscription
@@ -17,7 +17,7 @@ from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = logging.getLogger("consumer.worker")
 
-#: Prefetch only while processing a group larger than this.
+#: Prefetch only while processing a fetch larger than this.
 _PREFETCH_ABOVE = 100
 #: Maximum entries in one reply, across all streams and regardless of recent sizes: each may be a megabyte. Measuring
 #: them in a script instead would quadruple the load on Redis.
@@ -83,7 +83,7 @@ class DeliveryReader:
         return self._read_pages(streams, self._sizer.count, wait)
 
     def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
-        """Read up to `count` deliveries per stream, and decode them if they fit in one group."""
+        """Read up to `count` deliveries per stream, and decode them if they fit in one fetch."""
         if len(streams) <= _PAGE:
             return self._read_shared([streams], count, wait)
         self._next_stream = (self._next_stream + _PAGE) % len(streams)
@@ -109,6 +109,6 @@ class DeliveryReader:
             if share < left and len(page) >= share:
                 counts = Counter(map(attrgetter("stream"), page))
                 reads.extend(([stream], left - share) for stream in streams if counts[stream] >= share)
-        if size <= GROUP_BYTES:
+        if size <= FETCH_BYTES:
             decode_ahead(found)  # in a prefetch, while the worker waits for PostgreSQL
         return found

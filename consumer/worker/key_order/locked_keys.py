@@ -42,7 +42,7 @@ class LockedKeys:
         return {delivery.stream for delivery in blocked} if is_full else set()
 
     def block(self, items: Collection[Item]) -> None:
-        """Block new ordered items that are HELD, and the fetched deliveries of their keys."""
+        """Block new ordered items that are LOCKED, and the fetched deliveries of their keys."""
         if not self._keys:
             # Each attempt waits for the lock, which delays the other keys.
             is_repeated = not self._backoff_expiry.is_due()

@@ -98,8 +98,8 @@ class Backfiller:
     def _compare(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         missing = self._ledger.gaps.unprocessed(connection, self._expected(reply))
         if missing and reply.entries:
-            held = self._dead_letter(connection, gap.stream, reply.entries, set(missing))
-            missing = [event_id for event_id in missing if event_id not in held]
+            stored = self._dead_letter(connection, gap.stream, reply.entries, set(missing))
+            missing = [event_id for event_id in missing if event_id not in stored]
         if not missing:
             self._advance(connection, gap, reply)
         elif is_queue(gap.stream):  # request the same page with the jobs' fields
@@ -123,25 +123,25 @@ class Backfiller:
                 letters[job_id] = DeadLetter(delivery, event, RESTORED, _JOB_ERROR, 1)
         letters = {job_id: letter for job_id, letter in letters.items() if job_id in missing}
         with isolation.transaction(connection):
-            claimed = self._ledger.processed.claim(connection, letters, _LOCK_TIMEOUT_SECONDS) if letters else set()
+            inserted = self._ledger.processed.insert(connection, letters, _LOCK_TIMEOUT_SECONDS) if letters else set()
             # The on_dead callback needs a handler's transaction, so a worker stores those dead letters later.
-            pending = [i for i in letters if i in claimed and letters[i].event and self._consumer.dead_callback]
-            dead = [i for i in letters if i in claimed and i not in pending]
+            pending = [i for i in letters if i in inserted and letters[i].event and self._consumer.dead_callback]
+            dead = [i for i in letters if i in inserted and i not in pending]
             self._ledger.processed.mark(connection, dead, "dead")
             self._ledger.dead_letters.insert(connection, [letters[i] for i in dead])
             if pending:
                 self._ledger.processed.mark(connection, pending, "waiting")
                 self._ledger.retries.schedule(connection, [pending_retry(letters[i]) for i in pending])
-        if claimed:
+        if inserted:
             _log.error(
                 "%d finished jobs of %s are missing from the restored database and were dead-lettered (%s). "
                 "Check their outside effects, then requeue or discard them: consumer dead list %s --reason %s",
-                len(claimed),
+                len(inserted),
                 queue,
-                ", ".join(sorted(map(str, claimed))[:_LOGGED_IDS]) + (", …" if len(claimed) > _LOGGED_IDS else ""),
+                ", ".join(sorted(map(str, inserted))[:_LOGGED_IDS]) + (", …" if len(inserted) > _LOGGED_IDS else ""),
                 self._consumer.name,
                 RESTORED,
-                extra={"action": "jobs_unconfirmed", "stream": queue, "jobs": len(claimed)},
+                extra={"action": "jobs_unconfirmed", "stream": queue, "jobs": len(inserted)},
             )
         return set(letters)
 

@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from consumer.processing.aio.event_loop import handler_loop
-from consumer.processing.outcomes import HELD, SET_ASIDE, Item
+from consumer.processing.outcomes import LOCKED, SET_ASIDE, Item
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
-from consumer.worker.batch_size import GROUP_BYTES
+from consumer.worker.batch_size import FETCH_BYTES
 from consumer.worker.deliveries import Deliveries
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.threads import HandlerThreads
@@ -145,13 +145,13 @@ class HandlerPool:
     def take_finished(self) -> list[Item]:
         """Return the items that have an outcome, and the called jobs whose outcome is yet to be recorded.
 
-        Items that wait behind a HELD item of their ordering key are returned as HELD too. Settle them before the next
-        `submit`, so that `LockedKeys` keeps later deliveries of the key out of the pool.
+        Items that wait behind a LOCKED item of their ordering key are returned as LOCKED too. Settle them before the
+        next `submit`, so that `LockedKeys` keeps later deliveries of the key out of the pool.
         """
         with self._changed:
             finished, self._finished = self._finished, []
             for successor in self._backlog.remove_locked():
-                successor.item.outcome = HELD
+                successor.item.outcome = LOCKED
                 finished.append(successor.item)
         return finished
 
@@ -217,7 +217,7 @@ class HandlerPool:
             item = source[0].item
             singles, size = singles + item.is_single, size + bytes_of([item.delivery])
             is_long = singles * self.item_seconds > _CHUNK_SECONDS and not is_parking
-            if size > GROUP_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
+            if size > FETCH_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
                 break
             chunk.append(heapq.heappop(heap) if isinstance(source, list) else source.popleft())
         return chunk

@@ -19,7 +19,7 @@ _log = logging.getLogger("consumer.worker")
 
 
 class ProgressReporter:
-    """Records handler calls, transactions and groups. Running deliveries are recorded only in `shared` state."""
+    """Records handler calls, transactions and fetches. Running deliveries are recorded only in `shared` state."""
 
     def __init__(self, context: WorkerContext, sizer: BatchSizer, *, shared: bool) -> None:
         self._consumer, self._state = context.consumer, context.state
@@ -90,8 +90,8 @@ class ProgressReporter:
         self._state.heartbeat.record_progress()
         self._sizer.transaction_finished()
 
-    def group_finished(self, items: Sequence[Item], counts: Counter[Outcome], seconds: float) -> None:
-        """Log and measure a group's outcomes."""
+    def fetch_finished(self, items: Sequence[Item], counts: Counter[Outcome], seconds: float) -> None:
+        """Log and measure a fetch's outcomes."""
         if counts[APPLIED] and not self._has_applied:  # log only the first success
             self._has_applied = True
             _log.info(

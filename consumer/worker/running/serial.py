@@ -94,7 +94,7 @@ class SerialRunner:
 
     def _run(self, fetched: list[Delivery]) -> Counter[Outcome]:
         self._started = time.monotonic()
-        size = self._sizer.group_size(fetched)
+        size = self._sizer.fetch_size(fetched)
         self._renewal.start()
         self._sizer.begin()
         self._fetcher.prefetch(size, len(fetched) - size)

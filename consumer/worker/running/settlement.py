@@ -31,8 +31,8 @@ class Settlement:
             if item.failure:  # already stored and logged
                 clear_tracebacks(item.failure.error)
         counts = Counter(item.outcome for item in items if item.outcome is not None)
-        self._progress.group_finished(items, counts, seconds)
+        self._progress.fetch_finished(items, counts, seconds)
         self._fetcher.reschedule(items, counts)
-        self._deliveries.finish(self._fetcher.block_locked_keys(items) if counts[Outcome.HELD] else items)
+        self._deliveries.finish(self._fetcher.block_locked_keys(items) if counts[Outcome.LOCKED] else items)
         self._deliveries.acknowledge()
         return counts

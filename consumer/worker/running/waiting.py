@@ -17,7 +17,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
 from consumer.processing.key_order import set_aside
-from consumer.processing.outcomes import HELD, Item
+from consumer.processing.outcomes import LOCKED, Item
 
 
 @dataclass(slots=True, order=True)
@@ -49,7 +49,7 @@ class Backlog:
         self.transactional: list[Entry] = []
         self.direct: list[Entry] = []
         self._successors: dict[Hashable, deque[Entry]] = {}  # has each key with a ready or running entry
-        self._locked: set[Hashable] = set()  # keys with a HELD item, until `remove_locked`
+        self._locked: set[Hashable] = set()  # keys with a LOCKED item, until `remove_locked`
         self._numbers = itertools.count()
 
     @property
@@ -79,7 +79,7 @@ class Backlog:
                 self._make_ready(entry)
             else:
                 self._successors[entry.key].appendleft(entry)
-        self._locked.update(entry.key for entry in finished if entry.item.outcome is HELD and entry.item.ordering_key)
+        self._locked.update(entry.key for entry in finished if entry.item.outcome is LOCKED and entry.item.ordering_key)
         for key in {entry.key for entry in finished if entry.item.blocks_key}:
             set_aside(successor.item for successor in self._successors[key])
         for key in {entry.key for entry in (*finished, *unfinished)} - self._locked - {None}:
@@ -89,7 +89,7 @@ class Backlog:
                 del self._successors[key]
 
     def remove_locked(self) -> list[Entry]:
-        """Remove and return the entries that wait behind a HELD item."""
+        """Remove and return the entries that wait behind a LOCKED item."""
         keys, self._locked = self._locked, set()
         return [entry for key in keys for entry in self._successors.pop(key)]
 

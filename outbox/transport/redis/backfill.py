@@ -134,14 +134,6 @@ class BackfillChannel:
         return run_command(self._servers, key, (command, key, *arguments))
 
 
-def backfill_channel(transport: object) -> BackfillChannel | None:
-    """Return a transport's channel, or None if it has none. The channel is not part of the `Transport` protocol."""
-    for candidate in (transport, getattr(transport, "streams", None)):
-        if isinstance(channel := getattr(candidate, "backfills", None), BackfillChannel):
-            return channel
-    return None
-
-
 def _decode(data: bytes | None, kind: type[T]) -> T | None:
     try:
         return msgspec.msgpack.decode(data, type=kind) if data else None

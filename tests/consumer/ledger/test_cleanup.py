@@ -177,7 +177,7 @@ def test_a_concurrent_insert_prevents_dropping_an_old_partition(harness: RelayHa
     busy = create_partition(harness, 60, 50)
     queries, now = Ledger("ledger"), Store().events.now(harness.db)
     with psycopg.connect(harness.database_url) as writer, harness.connect(autocommit=True) as other:
-        queries.processed.claim(writer, [aged_id(55)])
+        queries.processed.insert(writer, [aged_id(55)])
         dropping = threading.Thread(target=lambda: queries.partitions.drop_expired(other, now))
         dropping.start()
         waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND pid = %s"

@@ -28,7 +28,7 @@ def event(version: int, kind: str = "credited") -> tuple[Delivery, Envelope[obje
 def schedule(
     ledger: Ledger, connection: Connection, reason: str, seconds: float, *events: tuple[Delivery, Envelope[object]]
 ) -> None:
-    ledger.processed.claim(connection, [found.id for _, found in events])
+    ledger.processed.insert(connection, [found.id for _, found in events])
     ledger.processed.mark(connection, [found.id for _, found in events], "waiting")
     ledger.retries.schedule(
         connection, [ScheduledRetry(delivery, found, reason, seconds) for delivery, found in events]
@@ -78,7 +78,7 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
     connection, first, second = connect(), event(1), event(2)
     ids = {first[1].id, second[1].id}
     for ledger in (OURS, THEIRS):
-        assert ledger.processed.claim(connection, ids) == ids
+        assert ledger.processed.insert(connection, ids) == ids
         assert ledger.versions.lock(connection, [KEY]) == {KEY: None}
         ledger.dead_letters.insert(connection, [DeadLetter(*first, "attempts", "", 1)])
         ledger.retries.schedule(
@@ -186,12 +186,12 @@ def test_events_started_without_an_outcome_are_leased_individually(connect: Call
 
 def test_an_event_is_claimed_once(connect: Callable[[], Connection]) -> None:
     connection, known, new = connect(), uuid7(), uuid.uuid4()
-    assert OURS.processed.claim(connection, [known]) == {known}
-    assert OURS.processed.claim(connection, [known, new]) == {new}
-    assert OURS.processed.claim(connection, [known, new]) == set()
+    assert OURS.processed.insert(connection, [known]) == {known}
+    assert OURS.processed.insert(connection, [known, new]) == {new}
+    assert OURS.processed.insert(connection, [known, new]) == set()
     OURS.processed.mark(connection, [known], "waiting")
-    assert OURS.processed.claim_waiting(connection, [known, new]) == {known}, "only the waiting event"
-    assert OURS.processed.claim_waiting(connection, [known, new]) == set()
+    assert OURS.processed.insert_waiting(connection, [known, new]) == {known}, "only the waiting event"
+    assert OURS.processed.insert_waiting(connection, [known, new]) == set()
     assert stored_outcomes(OURS, connection, [known, new]) == {known: "applied", new: "applied"}
 
 
@@ -200,7 +200,7 @@ def test_cancel_affects_one_event_of_one_consumer(connect: Callable[[], Connecti
     for ledger in (OURS, THEIRS):
         schedule(ledger, connection, "failed", 60, job, other)
     done, unknown, operations = uuid7(), uuid7(), Operations("ours")
-    OURS.processed.claim(connection, [done])
+    OURS.processed.insert(connection, [done])
     assert operations.actions.cancel(connection, job[1].id) == ("waiting", True)
     assert operations.actions.cancel(connection, job[1].id) == ("cancelled", False)
     assert operations.actions.cancel(connection, done) == ("applied", False)

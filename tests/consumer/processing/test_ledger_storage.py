@@ -65,7 +65,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
             for _ in range(12):
                 absent = {uuid.uuid4() for _ in range(200)}
                 assert stored_outcomes(ledger, connection, [*present, *absent]).keys() == present
-                assert ledger.processed.claim(connection, present | absent) == absent
+                assert ledger.processed.insert(connection, present | absent) == absent
             flush_statistics(connection)
             connection.execute("SELECT 1")
             after = scans()

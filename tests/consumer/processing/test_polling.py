@@ -103,7 +103,7 @@ def test_completed_iteration_counts_as_progress(database: Database, start: Calla
     worker = start(wallet(), transport, backoff_max_seconds=0.02)
 
     def status() -> str:
-        return worker.pulses["worker-0"].check("worker-0", 30).status
+        return worker.heartbeats["worker-0"].check("worker-0", 30).status
 
     assert status() == "waits"
     thread = threading.Thread(target=worker.run, daemon=True)
@@ -132,7 +132,7 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
     calls: list[tuple[float, float]] = []  # the age of the last progress, and the time just after reading it
 
     def slow(event: Envelope, session: Any) -> None:
-        loop = worker.pulses["worker-0"].check("worker-0", 30)
+        loop = worker.heartbeats["worker-0"].check("worker-0", 30)
         assert str(event.id) in loop.why
         calls.append((loop.seconds, time.monotonic()))
         raise RuntimeError
@@ -141,7 +141,7 @@ def test_long_iteration_reports_progress(database: Database, start: Callable[...
     for _ in range(3):
         transport.add(TOPIC, entry("bad"))
     worker = start(bad(slow), transport)
-    worker.pulses["worker-0"].start()
+    worker.heartbeats["worker-0"].start()
     assert worker.run_once() == {RETRY: 3}
     assert [age <= now - before for (_, before), (age, now) in itertools.pairwise(calls)] == [True, True]
 

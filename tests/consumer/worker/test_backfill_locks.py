@@ -133,7 +133,7 @@ def test_new_jobs_run_while_a_failed_host_locks_the_missing_ones(harness):
     harness.lose(lost := harness.deliver(2, consumer, topic=QUEUE))
     harness.open_gap(None, "restored", QUEUE)
     with psycopg.connect(harness.database_url) as holder:
-        Ledger("ledger").processed.claim(holder, [uuid.UUID(lost[0])])
+        Ledger("ledger").processed.insert(holder, [uuid.UUID(lost[0])])
         worker = harness.start_worker(consumer)
         harness.run_until(lambda: harness.gaps()[0].sample and harness.redis.keys(f"{harness.prefix}*:backfill:ledger"))
         worker._subscription.gaps_timer.trigger()

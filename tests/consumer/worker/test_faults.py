@@ -244,15 +244,15 @@ def test_o_14_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung:
 FREEZES = """
 from consumer.ledger.processed import ProcessedMessages
 
-claim_one = ProcessedMessages.claim_one
+insert_one = ProcessedMessages.insert_one
 
 def frozen(*arguments):
     if os.environ.get("FREEZES"):
         del os.environ["FREEZES"]
         os.kill(os.getpid(), signal.SIGSTOP)
-    return claim_one(*arguments)
+    return insert_one(*arguments)
 
-ProcessedMessages.claim_one = frozen
+ProcessedMessages.insert_one = frozen
 """
 
 

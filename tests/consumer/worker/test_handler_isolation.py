@@ -22,7 +22,7 @@ from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import bad, errors, three
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 # --- exceptions ---
@@ -158,7 +158,7 @@ def test_leaked_session_state_does_not_stall_the_worker(
                 outcomes = processor.process(waiting)
             except DatabaseUnavailable:
                 continue
-            waiting = [d for d, outcome in zip(waiting, outcomes, strict=True) if outcome is HELD]
+            waiting = [d for d, outcome in zip(waiting, outcomes, strict=True) if outcome is LOCKED]
         assert waiting == []
         assert database.effects == 2
     finally:
@@ -175,7 +175,7 @@ def test_leaked_timeout_does_not_cost_another_event_an_attempt(database: Databas
     assert processor.process(deliveries(entry("bad"))) == [APPLIED]
     batch = deliveries(entry("slow"))
     outcomes = processor.process(batch)
-    if outcomes == [HELD]:  # on a busy machine, the timeout can cancel the ledger insert instead
+    if outcomes == [LOCKED]:  # on a busy machine, the timeout can cancel the ledger insert instead
         outcomes = processor.process(batch)
     assert outcomes == [APPLIED]
 
@@ -217,6 +217,6 @@ def test_event_is_applied_after_a_leaked_timeout_cancels_its_ledger_insert(
         """
     )
     batch = deliveries(entry())
-    assert processor.process(batch) == [HELD]
+    assert processor.process(batch) == [LOCKED]
     assert processor.process(batch) == [APPLIED]
     assert database.effects == 1

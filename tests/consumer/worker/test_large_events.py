@@ -9,14 +9,14 @@ from typing import Any
 import psycopg
 import pytest
 import redis
+from consumer.worker.claims import PendingScanner
 
 from consumer import Consumer
 from consumer.ledger import Ledger
 from consumer.ledger.retries import LEASED_BYTES, ScheduledRetry
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.batch_size import GROUP_BYTES
-from consumer.worker.claims import PendingScanner
+from consumer.worker.batch_size import FETCH_BYTES
 from outbox import Job
 from outbox.envelope import uuid7
 from outbox.transport import Delivery, Router, streams_of
@@ -86,7 +86,7 @@ def test_worker_reads_in_pages(database_url: str, redis_url: str, count: int) ->
                 applied += done
                 assert done + len(worker._held.all()) <= most
             assert applied == events
-    assert max(batches) <= GROUP_BYTES
+    assert max(batches) <= FETCH_BYTES
 
 
 def test_crash_recovery_reads_only_the_dead_workers_entries(client: redis.Redis, redis_url: str, prefix: str) -> None:

@@ -29,7 +29,7 @@ from tests.support.failing_handlers import bad, errors, three
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, deliveries, entry, rename, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @contextmanager
@@ -53,10 +53,10 @@ def test_rows_locked_by_a_frozen_process_do_not_block_other_events(
     batch = three("credited")
     processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
-        assert processor.process(batch) == [APPLIED, HELD, APPLIED]
+        ledger.processed.insert(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
+        assert processor.process(batch) == [APPLIED, LOCKED, APPLIED]
         assert processor.process(deliveries(entry(), first=9)) == [APPLIED]
-        assert processor.process(batch[1:2]) == [HELD]
+        assert processor.process(batch[1:2]) == [LOCKED]
         getattr(connection, end)()
     assert processor.process(batch[1:2]) == [DUPLICATE if end == "commit" else APPLIED]
     assert database.effects == (3 if end == "commit" else 4)
@@ -77,7 +77,7 @@ def test_locked_version_does_not_block_other_keys(
     )
     with frozen(database.url) as (ledger, connection):
         ledger.versions.lock(connection, [Entity(TOPIC, "renamed", "A")])
-        assert processor.process(batch) == [APPLIED, HELD, APPLIED]
+        assert processor.process(batch) == [APPLIED, LOCKED, APPLIED]
     assert processor.process(batch) == [DUPLICATE, APPLIED, DUPLICATE]
     assert errors(caplog) == []
 
@@ -89,7 +89,7 @@ def test_locked_dead_letter_does_not_block_other_events(
     processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
         ledger.dead_letters.insert(connection, [DeadLetter(batch[1], None, "undecodable", "", 1)])
-        assert processor.process(batch) == [APPLIED, HELD, APPLIED]
+        assert processor.process(batch) == [APPLIED, LOCKED, APPLIED]
     assert errors(caplog) == []
     assert processor.process(batch) == [DUPLICATE, DEAD, DUPLICATE]
 
@@ -101,23 +101,23 @@ def test_cancelled_lock_wait_does_not_block_other_events(
     batch = three("credited")
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
     with ThreadPoolExecutor(1) as pool, frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
+        ledger.processed.insert(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
         outcomes = pool.submit(Processor(wallet(), engine, lock_wait_seconds=3600).process, batch)
         eventually(lambda: database.one(cancel, connection.info.backend_pid))
-        assert outcomes.result(60) == [APPLIED, HELD, APPLIED]
+        assert outcomes.result(60) == [APPLIED, LOCKED, APPLIED]
     assert errors(caplog) == []
 
 
 @pytest.fixture
 def lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The lock timeout of each single-event claim, in seconds."""
-    claim_one, timeouts = ProcessedMessages.claim_one, list[float]()
+    insert_one, timeouts = ProcessedMessages.insert_one, list[float]()
 
     def recording_claim(*arguments: Any) -> Any:
         timeouts.append(arguments[-1])
-        return claim_one(*arguments)
+        return insert_one(*arguments)
 
-    monkeypatch.setattr(ProcessedMessages, "claim_one", recording_claim)
+    monkeypatch.setattr(ProcessedMessages, "insert_one", recording_claim)
     return timeouts
 
 
@@ -127,8 +127,8 @@ def test_many_locked_rows_do_not_each_cost_the_full_lock_timeout(
     batch = deliveries(*(entry() for _ in range(20)))
     processor = Processor(wallet(), engine, lock_wait_seconds=0.1)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(delivery.fields[b"id"].decode()) for delivery in batch[:19]])
-        assert processor.process(batch) == [HELD] * 19 + [APPLIED]
+        ledger.processed.insert(connection, [uuid.UUID(delivery.fields[b"id"].decode()) for delivery in batch[:19]])
+        assert processor.process(batch) == [LOCKED] * 19 + [APPLIED]
     assert 0 < sum(lock_timeouts) / len(lock_timeouts) < 0.03
 
 
@@ -138,9 +138,9 @@ def test_lock_timeout_halves_while_a_row_stays_locked(
     batch = deliveries(entry())
     processor = Processor(wallet(), engine, lock_wait_seconds=0.08)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
+        ledger.processed.insert(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         for _ in range(3):
-            assert processor.process(batch) == [HELD]
+            assert processor.process(batch) == [LOCKED]
     assert lock_timeouts == [0.08, 0.04, 0.02]
 
 
@@ -193,7 +193,7 @@ def test_claim_waits_for_a_concurrent_commit(database: Database, engine: sqlalch
     batch = deliveries(entry(), entry())
     processor = Processor(wallet(), engine, lock_wait_seconds=3600)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
+        ledger.processed.insert(connection, [uuid.UUID(batch[0].fields[b"id"].decode())])
         pid = connection.info.backend_pid
         wait = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
 
@@ -231,7 +231,7 @@ def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> No
         with psycopg.connect(database.url, options=f"-c geqo_threshold=2 -c geqo_seed={seed / 10}") as connection:
             connection.execute("SET lock_timeout = '7s'")
             for fresh in (1, 0):
-                assert len(ledger.processed.claim(connection, ids)) == fresh
+                assert len(ledger.processed.insert(connection, ids)) == fresh
                 assert connection.execute("SHOW lock_timeout").fetchone() == ("7s",), (seed, fresh)
                 assert len(ledger.versions.lock(connection, entities)) == 1
                 assert connection.execute("SHOW lock_timeout").fetchone() == ("7s",), (seed, fresh)
@@ -245,9 +245,9 @@ def test_parked_and_locked_deliveries_do_not_become_suspects(database: Database,
     transport.add(TOPIC, held)
     worker = start(wallet(), transport, claim_seconds=0.05)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(held[b"id"].decode())])
+        ledger.processed.insert(connection, [uuid.UUID(held[b"id"].decode())])
         for _ in range(6):
-            eventually(lambda: worker.run_once()[HELD])
+            eventually(lambda: worker.run_once()[LOCKED])
     counts = [state.count for state in transport._group("ledger", TOPIC).pending.values()]
     assert counts == [1]
     assert database.waiting == {"no_handler": 1}
@@ -259,8 +259,8 @@ def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: C
     transport.add(TOPIC, held)
     worker = start(wallet(), transport)
     with frozen(database.url) as (ledger, connection):
-        ledger.processed.claim(connection, [uuid.UUID(held[b"id"].decode())])
-        assert worker.run_once() == {HELD: 1}
+        ledger.processed.insert(connection, [uuid.UUID(held[b"id"].decode())])
+        assert worker.run_once() == {LOCKED: 1}
         assert [worker.run_once() for _ in range(10)] == [{}] * 10
         transport.add(TOPIC, entry())
         assert worker.run_once() == {APPLIED: 1}
@@ -278,7 +278,7 @@ def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Call
         ledger.versions.lock(connection, [Entity(TOPIC, "renamed at last", "A")])
         database.let_go()
         poll_retries()
-        eventually(lambda: worker.run_once() == {HELD: 1})
+        eventually(lambda: worker.run_once() == {LOCKED: 1})
         assert [worker.run_once() for _ in range(10)] == [{}] * 10
     poll_retries()
     eventually(lambda: worker.run_once() == {APPLIED: 1})

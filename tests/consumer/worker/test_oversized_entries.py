@@ -12,7 +12,7 @@ from consumer.processing.processor import Processor
 from outbox.transport import Delivery
 from tests.support.wallet import TOPIC, Database, deliveries, entry, rename, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.mark.parametrize("fields", [

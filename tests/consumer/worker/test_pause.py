@@ -200,7 +200,7 @@ def test_pause_is_not_reported_as_a_stall(shop: Deployment, schema: str) -> None
     assert levels["operator-pause"] == "warning"
     assert not levels.keys() & {"consumer-stalled", "consumer-absent", "consumer-paused", "group-behind"}
     assert [each for each in measured if isinstance(each, OperatorPause)][-1].seconds is not None
-    heartbeat = worker.pulses["worker-0"]
+    heartbeat = worker.heartbeats["worker-0"]
     heartbeat.record_success()
     health = heartbeat.check("worker-0", 600)
     assert (health.status, current.since in health.why) == ("ok", True)

@@ -16,7 +16,7 @@ from tests.support.stream_harness import StreamHarness, drain
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, entry, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ def test_slow_handler_is_logged_while_it_runs(
 
     def wait_until_slow(event: Envelope, session: Any) -> None:
         eventually(lambda: any(record.seconds > 0.4 for record in slow_records(caplog)))
-        loops.extend(Health(worker.pulses, 0.4, "CONSUMER_").loops())
+        loops.extend(Health(worker.heartbeats, 0.4, "CONSUMER_").loops())
 
     async def await_until_slow(event: Envelope, session: Any) -> None:
         await asyncio.to_thread(wait_until_slow, event, session)
@@ -40,7 +40,7 @@ def test_slow_handler_is_logged_while_it_runs(
     app.on("slow")(handler)
     transport.add(TOPIC, fields)
     worker = start(app, transport, standstill_seconds=0.4)
-    worker.pulses["worker-0"].start()
+    worker.heartbeats["worker-0"].start()
     assert worker.run_once() == {"applied": 1}
     records, event_id = slow_records(caplog), fields[b"id"].decode()
     assert (records[0].action, records[-1].action) == ("handler_slow", "handler_slow_ended")
@@ -60,10 +60,10 @@ def test_a_longer_timeout_raises_the_limit(
 
     @app.on("slow", timeout_seconds=600)
     def outlast_the_setting(event: Envelope, session: Any) -> None:
-        eventually(lambda: worker.pulses["worker-0"].check("worker-0", 0.02).seconds > 0.1)
+        eventually(lambda: worker.heartbeats["worker-0"].check("worker-0", 0.02).seconds > 0.1)
 
     transport.add(TOPIC, entry("slow"))
     worker = start(app, transport, standstill_seconds=0.02)
-    worker.pulses["worker-0"].start()
+    worker.heartbeats["worker-0"].start()
     assert worker.run_once() == {"applied": 1}
     assert slow_records(caplog) == []

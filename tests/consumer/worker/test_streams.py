@@ -35,7 +35,7 @@ from tests.support.stream_harness import StreamHarness, drain, event
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, credit, entry, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.support.failing_handlers import bad
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, credit, entry, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.support.stream_harness import StreamHarness, drain
 from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import TOPIC, entry, wallet
 
-APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, HELD = Outcome
+APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
 @pytest.fixture
@@ -71,8 +71,8 @@ def test_o_55_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
     site.add(held, entry())
     keeps = site.worker(wallet(), process_name="keeps")
     with psycopg.connect(site.addresses["database_url"]) as frozen:
-        Ledger("ledger").processed.claim(frozen, [uuid.UUID(held[b"id"].decode())])
-        assert keeps.run_once() == {HELD: 1, APPLIED: 1}
+        Ledger("ledger").processed.insert(frozen, [uuid.UUID(held[b"id"].decode())])
+        assert keeps.run_once() == {LOCKED: 1, APPLIED: 1}
         keeps.close()
         assert names(site) == {"keeps"}
         frozen.rollback()

@@ -83,7 +83,7 @@ class DjangoDatabase(Database):
     def lend(self, loan: Loan) -> Scope:
         return _DjangoScope(connections[self._alias], loan)
 
-    def end_group(self) -> None:
+    def end_fetch(self) -> None:
         with suppress(Error), RequestCycle():
             pass
 

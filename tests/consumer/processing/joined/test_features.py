@@ -105,7 +105,7 @@ def test_locked_ledger_row_of_the_next_event_does_not_fail_this_one(app, bank):
     events, worker = [delivery("e", n) for n in range(3)], Processor(consumer, bank.engine(), lock_wait_seconds=0.05)
     bank.callback(worker.close)
     with psycopg.connect(bank.url) as frozen:
-        Ledger("bank").processed.claim(frozen, [events[1].event().id])
+        Ledger("bank").processed.insert(frozen, [events[1].event().id])
         assert worker.process(events) == ["applied", "held", "applied"]
     assert (calls, bank.notes, bank.failures) == ([0, 2], ["0", "2"], [])
 

@@ -178,7 +178,7 @@ def test_slow_handlers_fail_readiness_only_when_they_fill_every_slot(harness):
     gate = harness.gate()
     harness.events(1)
     worker = harness.start(gated(gate), concurrency=2, standstill_seconds=0.2)
-    health = Health(worker.pulses, 3600)  # so that only the handler's own limit can be exceeded
+    health = Health(worker.heartbeats, 3600)  # so that only the handler's own limit can be exceeded
     eventually(lambda: health.operation_seconds()["worker-0"] > 0.5)
     assert [(loop.status, "credit" in loop.why) for loop in health.loops()] == [("ok", True)]
     harness.events(1)

@@ -16,7 +16,7 @@ from consumer.ledger import Operations, Selection
 from consumer.ledger.inspection import summarize_failures
 from consumer.operations import dead_letters
 from consumer.operations.views import failure_record
-from consumer.processing.outcomes import HELD
+from consumer.processing.outcomes import LOCKED
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from consumer.testing.events import stream_fields
@@ -152,7 +152,7 @@ def test_replayed_event_waits_for_the_running_handler_of_its_key(keys):
     )
     keys.during = lambda event: event.payload == 1 and seen.extend(other.process([replayed]))
     keys.expect({"a": [1, 2]}, worker)
-    assert seen == [HELD]
+    assert seen == [LOCKED]
 
 
 def test_unknown_type_holds_its_key_until_it_has_a_handler(keys):
