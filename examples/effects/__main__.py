@@ -17,13 +17,13 @@ def main() -> None:
     shop = engine(os.environ["DATABASE_URL"], "examples")
     Base.metadata.create_all(shop)
     order = f"order-{uuid.uuid4().hex[:8]}"
-    paid = {"amount_halala": 4950, "mail": "ali@example.com"}
+    paid = {"amount_cents": 4950, "mail": "ali@example.com"}
     with Session(shop) as session, session.begin():
         record(
             session,
             Event(topic="orders", type="order.paid", key=order, payload=paid),
-            Job(queue="charges", type="charge_card", key=order, payload={"amount_halala": 4950}),
-            Event(topic="payouts", type="payout.requested", key="account-1", payload={"amount_halala": 4000}),
+            Job(queue="charges", type="charge_card", key=order, payload={"amount_cents": 4950}),
+            Event(topic="payouts", type="payout.requested", key="account-1", payload={"amount_cents": 4000}),
         )
     shop.dispose()
     print(f"Recorded {order}, a charge and a payout")

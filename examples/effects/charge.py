@@ -21,7 +21,7 @@ def charge(job: Envelope, session: Session) -> None:
     """Charge the card and store the charge ID. A retry after a timeout receives the original response."""
     response = httpx.post(
         f"{os.environ['PAYMENTS_URL']}/charges",
-        json={"order": job.key, "amount_halala": job.payload["amount_halala"]},
+        json={"order": job.key, "amount_cents": job.payload["amount_cents"]},
         headers={"Idempotency-Key": str(job.id)},
         timeout=10,
     )

@@ -25,13 +25,13 @@ mailer = Consumer("mailer", queues=["mail"], retry=retry_outages)
 @shop.on("order.paid")
 def store_order(event: Envelope, session: Session) -> None:
     """Store the order and record a job to send its receipt."""
-    session.add(Order(id=event.key, amount_halala=event.payload["amount_halala"]))
+    session.add(Order(id=event.key, amount_cents=event.payload["amount_cents"]))
     receipt = Job(
         queue="mail",
         type="send_receipt",
         key=event.key,
         id=event.derived_id("receipt"),
-        payload={"to": event.payload["mail"], "amount_halala": event.payload["amount_halala"]},
+        payload={"to": event.payload["mail"], "amount_cents": event.payload["amount_cents"]},
     )
     record(session, receipt)
 
@@ -44,7 +44,7 @@ def send(job: Envelope, session: Session) -> dict[str, str]:
     message["Date"] = job.time
     message["From"], message["To"] = "shop@shop.example", job.payload["to"]
     message["Subject"] = f"Receipt for order {job.key}"
-    message.set_content(f"We have received {job.payload['amount_halala'] / 100:.2f} SAR. Thank you.\n")
+    message.set_content(f"We have received {job.payload['amount_cents'] / 100:.2f} USD. Thank you.\n")
     with smtplib.SMTP(os.environ["SMTP_HOST"], int(os.environ["SMTP_PORT"]), timeout=10) as server:
         try:
             server.send_message(message)

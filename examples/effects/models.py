@@ -17,7 +17,7 @@ class Order(Base):
 
     __tablename__ = "effects_orders"
     id: Mapped[str] = mapped_column(primary_key=True)
-    amount_halala: Mapped[int]
+    amount_cents: Mapped[int]
 
 
 class Charge(Base):

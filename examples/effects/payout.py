@@ -61,5 +61,5 @@ def pay_unless_exists(event: Envelope, session: Session) -> None:
 
 
 def _call(event: Envelope) -> httpx.Response:
-    body = {"reference": str(event.id), "account": event.key, "amount_halala": event.payload["amount_halala"]}
+    body = {"reference": str(event.id), "account": event.key, "amount_cents": event.payload["amount_cents"]}
     return httpx.post(f"{os.environ['PAYMENTS_URL']}/payouts", json=body, timeout=10)

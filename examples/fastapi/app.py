@@ -24,7 +24,7 @@ loyalty = Consumer("loyalty", topics=["orders"], database=SessionLocal)
 
 @loyalty.on("order.placed")
 async def reward_order(event: Envelope[OrderDetails], session: AsyncSession) -> None:
-    await award_points(session, event.payload.customer, event.payload.amount_halala // 100)
+    await award_points(session, event.payload.customer, event.payload.amount_cents // 100)
 
 
 @asynccontextmanager

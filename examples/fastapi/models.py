@@ -8,7 +8,7 @@ class Purchase(SQLModel, table=True):
 
     id: int | None = Field(default=None, primary_key=True)
     customer: str
-    amount_halala: int
+    amount_cents: int
 
 
 class Award(SQLModel, table=True):

@@ -11,11 +11,11 @@ class OrderDetails(BaseModel):
     """The body of a request, and the payload of its event."""
 
     customer: str = Field(min_length=1, max_length=100)
-    amount_halala: int = Field(gt=0, le=1_000_000_00)
+    amount_cents: int = Field(gt=0, le=1_000_000_00)
 
 
 async def place_order(session: AsyncSession, order: OrderDetails) -> None:
-    session.add(Purchase(customer=order.customer, amount_halala=order.amount_halala))
+    session.add(Purchase(customer=order.customer, amount_cents=order.amount_cents))
     await record_async(session, Event(topic="orders", type="order.placed", key=order.customer, payload=order))
     await session.commit()
 

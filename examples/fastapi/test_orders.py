@@ -29,7 +29,7 @@ def database(tmp_path: Path) -> Iterator[Engine]:
 def test_order_earns_points_once(database: Engine) -> None:
     client = TestClient(app)  # outside a `with` block, it does not run the lifespan
     with capture() as events:
-        client.post("/orders", json={"customer": "ali", "amount_halala": 500})
+        client.post("/orders", json={"customer": "ali", "amount_cents": 500})
     assert [(event.type, event.key) for event in events] == [("order.placed", "ali")]
 
     Rehearsal(loyalty).deliver(*events)  # delivers each event twice

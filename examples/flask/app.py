@@ -12,7 +12,7 @@ shop = Blueprint("shop", __name__, cli_group=None)
 
 @shop.post("/orders")
 def create_order() -> tuple[str, int]:
-    place_order(request.form["customer"], request.form.get("amount_halala", type=int) or abort(400))
+    place_order(request.form["customer"], request.form.get("amount_cents", type=int) or abort(400))
     return "", 204
 
 
@@ -33,7 +33,7 @@ loyalty = Consumer("loyalty", topics=["orders"], database=db)
 
 @loyalty.on("order.placed")
 def reward_order(event: Envelope) -> None:
-    award_points(event.payload["customer"], event.payload["amount_halala"] // 100)
+    award_points(event.payload["customer"], event.payload["amount_cents"] // 100)
 
 
 def create_app(database_url: str | URL) -> Flask:

@@ -17,7 +17,7 @@ class Purchase(Base):
     __tablename__ = "purchase"
     id: Mapped[int] = mapped_column(primary_key=True)
     customer: Mapped[str]
-    amount_halala: Mapped[int]
+    amount_cents: Mapped[int]
 
 
 class Award(Base):

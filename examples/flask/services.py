@@ -4,9 +4,9 @@ from examples.flask.models import Award, Purchase, db
 from outbox import Event, record
 
 
-def place_order(customer: str, amount_halala: int) -> None:
-    db.session.add(Purchase(customer=customer, amount_halala=amount_halala))
-    payload = {"customer": customer, "amount_halala": amount_halala}
+def place_order(customer: str, amount_cents: int) -> None:
+    db.session.add(Purchase(customer=customer, amount_cents=amount_cents))
+    payload = {"customer": customer, "amount_cents": amount_cents}
     record(db.session, Event(topic="orders", type="order.placed", key=customer, payload=payload))
     db.session.commit()
 

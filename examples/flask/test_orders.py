@@ -22,7 +22,7 @@ def app() -> Iterator[Flask]:
 
 def test_order_earns_points_once(app: Flask) -> None:
     with capture() as events:
-        app.test_client().post("/orders", data={"customer": "ali", "amount_halala": 500})
+        app.test_client().post("/orders", data={"customer": "ali", "amount_cents": 500})
     assert [(event.type, event.key) for event in events] == [("order.placed", "ali")]
 
     Rehearsal(loyalty).deliver(*events)  # delivers each event twice

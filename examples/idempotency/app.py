@@ -24,7 +24,7 @@ from consumer import first_time
 from outbox import Event, record
 from outbox.errors import InvalidKey
 
-FEE_HALALA = 500
+FEE_CENTS = 500
 engine = create_engine(os.environ["DATABASE_URL"])
 Session = sessionmaker(engine)
 app = FastAPI()
@@ -39,7 +39,7 @@ class Wallet(Base):
 
     __tablename__ = "fastapi_wallets"
     id: Mapped[str] = mapped_column(primary_key=True)
-    balance_halala: Mapped[int]
+    balance_cents: Mapped[int]
     version: Mapped[int]
 
 
@@ -48,14 +48,14 @@ class StoredResponse(Base):
 
     __tablename__ = "fastapi_answers"
     key: Mapped[str] = mapped_column(primary_key=True)
-    amount_halala: Mapped[int]
+    amount_cents: Mapped[int]
     body: Mapped[dict[str, Any]] = mapped_column(JSONB)
 
 
 class TopUp(BaseModel):
     """The body of a top-up request."""
 
-    amount_halala: int = Field(gt=0, le=1_000_000_00)
+    amount_cents: int = Field(gt=0, le=1_000_000_00)
 
 
 class Payment(BaseModel):
@@ -63,7 +63,7 @@ class Payment(BaseModel):
 
     id: str
     wallet_id: str
-    amount_halala: int = Field(gt=0, le=1_000_000_00)
+    amount_cents: int = Field(gt=0, le=1_000_000_00)
 
 
 @app.post("/wallets/{wallet_id}/top-ups", status_code=201)
@@ -75,11 +75,11 @@ def top_up(
     with Session.begin() as session:
         if not first_time(session, "top-ups", key):
             stored = session.get_one(StoredResponse, key)
-            if stored.amount_halala != request.amount_halala:
+            if stored.amount_cents != request.amount_cents:
                 raise HTTPException(422, "this Idempotency-Key was already used with a different amount")
             return JSONResponse(stored.body, 201, {"Idempotency-Replayed": "true"})
-        body = {"wallet_id": wallet_id, "balance_halala": _add(session, wallet_id, request.amount_halala)}
-        session.merge(StoredResponse(key=key, amount_halala=request.amount_halala, body=body))
+        body = {"wallet_id": wallet_id, "balance_cents": _add(session, wallet_id, request.amount_cents)}
+        session.merge(StoredResponse(key=key, amount_cents=request.amount_cents, body=body))
     return JSONResponse(body, 201)  # committed
 
 
@@ -88,7 +88,7 @@ def payment(received: Payment) -> Response:
     """Credit a payment once. The provider retries after an error or a lost response."""
     with Session.begin() as session:
         if first_time(session, "payment-webhooks", received.id):
-            _add(session, received.wallet_id, received.amount_halala)
+            _add(session, received.wallet_id, received.amount_cents)
     return Response(status_code=204)
 
 
@@ -97,27 +97,27 @@ def charge_fee(month: str) -> int:
     with Session.begin() as session:
         if not first_time(session, "monthly-fee", month):
             return 0
-        statement = update(Wallet).where(Wallet.balance_halala >= FEE_HALALA).returning(Wallet.id, Wallet.version)
+        statement = update(Wallet).where(Wallet.balance_cents >= FEE_CENTS).returning(Wallet.id, Wallet.version)
         charged = session.execute(
-            statement.values(balance_halala=Wallet.balance_halala - FEE_HALALA, version=Wallet.version + 1)
+            statement.values(balance_cents=Wallet.balance_cents - FEE_CENTS, version=Wallet.version + 1)
         ).all()
         for chunk in (charged[n : n + 1000] for n in range(0, len(charged), 1000)):
-            record(session, *(_changed(wallet_id, version, -FEE_HALALA) for wallet_id, version in chunk))
+            record(session, *(_changed(wallet_id, version, -FEE_CENTS) for wallet_id, version in chunk))
         return len(charged)
 
 
-def _add(session: Transaction, wallet_id: str, amount_halala: int) -> int:
+def _add(session: Transaction, wallet_id: str, amount_cents: int) -> int:
     """Credit the wallet, creating it if necessary, and return the new balance."""
-    statement = insert(Wallet).values(id=wallet_id, balance_halala=amount_halala, version=1)
-    added = {"balance_halala": Wallet.balance_halala + amount_halala, "version": Wallet.version + 1}
+    statement = insert(Wallet).values(id=wallet_id, balance_cents=amount_cents, version=1)
+    added = {"balance_cents": Wallet.balance_cents + amount_cents, "version": Wallet.version + 1}
     upsert = statement.on_conflict_do_update(index_elements=[Wallet.id], set_=added)
-    balance, version = session.execute(upsert.returning(Wallet.balance_halala, Wallet.version)).one()
-    record(session, _changed(wallet_id, version, amount_halala))
+    balance, version = session.execute(upsert.returning(Wallet.balance_cents, Wallet.version)).one()
+    record(session, _changed(wallet_id, version, amount_cents))
     return int(balance)
 
 
-def _changed(wallet_id: str, version: int, amount_halala: int) -> Event:
-    payload = {"amount_halala": amount_halala}
+def _changed(wallet_id: str, version: int, amount_cents: int) -> Event:
+    payload = {"amount_cents": amount_cents}
     return Event(topic="wallets", type="wallet.changed", key=wallet_id, version=version, payload=payload)
 
 

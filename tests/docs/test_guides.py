@@ -127,7 +127,7 @@ def test_migration_from_existing_outbox_applies_each_event_once(
             "INSERT INTO old_outbox (topic, type, key, payload) VALUES ('payments', 'payment.received', 'w1', :payload)"
         )
         with sessions.begin() as session:
-            session.execute(text(statement), {"payload": json.dumps({"amount_halala": amount})})
+            session.execute(text(statement), {"payload": json.dumps({"amount_cents": amount})})
         added.append(amount)
 
     def run_old_pipeline() -> None:
@@ -161,18 +161,18 @@ def test_migration_from_existing_outbox_applies_each_event_once(
     run_old_pipeline()
     assert total() == sum(added)
     with sessions.begin() as session:  # a migrated producer
-        record(session, Event(topic="payments", type="payment.received", key="w1", payload={"amount_halala": 1000}))
+        record(session, Event(topic="payments", type="payment.received", key="w1", payload={"amount_cents": 1000}))
     assert outbox_run(new) == {"applied": 1}
     assert total() == sum(added) + 1000 == 1111
 
 
 def test_any_language_can_record(database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE TABLE wallets (id text, halala bigint)")
+        connection.execute("CREATE TABLE wallets (id text, cents bigint)")
         connection.execute("INSERT INTO wallets VALUES ('w1', 0)")
         connection.execute(shown("docs/how-to/existing-outbox.md", "function").encode())
-        found = connection.execute("SELECT halala, type, outbox_events.payload FROM wallets, outbox_events").fetchall()
-        assert found == [(500, "payment.received", {"amount_halala": 500})]
+        found = connection.execute("SELECT cents, type, outbox_events.payload FROM wallets, outbox_events").fetchall()
+        assert found == [(500, "payment.received", {"amount_cents": 500})]
         row = connection.execute("SELECT proargnames FROM pg_proc WHERE proname = 'outbox_record'").fetchone()
     assert row
     described = re.findall(r"`(p_\w+)`", page("events").partition("## Record from SQL")[2])
@@ -189,9 +189,9 @@ def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run
 
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute(
-            "CREATE TABLE wallets (id text, halala bigint DEFAULT 0, version bigint DEFAULT 0, closed boolean)"
+            "CREATE TABLE wallets (id text, cents bigint DEFAULT 0, version bigint DEFAULT 0, closed boolean)"
         )
-        connection.execute("CREATE TABLE balances (wallet text PRIMARY KEY, halala bigint)")
+        connection.execute("CREATE TABLE balances (wallet text PRIMARY KEY, cents bigint)")
         connection.execute("INSERT INTO wallets (id) VALUES ('w1')")
         deposit(connection, "w1", 500)
         deposit(connection, "w1", 700)
@@ -200,7 +200,7 @@ def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run
         asyncio.run(close_one())
         assert outbox_run(run("integrations", "handle")["balances"]) == {"applied": 2, "ignored": 1}
         assert connection.execute("SELECT * FROM balances").fetchall() == [("w1", 1200)]
-        assert connection.execute("SELECT halala, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
+        assert connection.execute("SELECT cents, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
 
 
 @pytest.mark.long

@@ -105,7 +105,7 @@ def test_idempotency_example_runs(database_url: str) -> None:
         with suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
     assert output.count("\nHTTP/1.1 201 Created\n") == 2, output
-    assert output.count('{"wallet_id":"w1","balance_halala":5000}') == 2, output
+    assert output.count('{"wallet_id":"w1","balance_cents":5000}') == 2, output
     assert output.lower().count("idempotency-replayed: true") == 1, output
     assert output.endswith("1\n0\n"), output
 

@@ -165,20 +165,20 @@ def kill_during_call(deployment: Deployment, consumer: str, blocker: RequestBloc
 
 def order_paid(number: int = 1) -> Event:
     return Event(
-        topic="orders", type="order.paid", key=f"o{number}", payload={"amount_halala": 4950, "mail": "ali@example.com"}
+        topic="orders", type="order.paid", key=f"o{number}", payload={"amount_cents": 4950, "mail": "ali@example.com"}
     )
 
 
 def receipt(to: str) -> Job:
-    return Job(queue="mail", type="send_receipt", key=to, payload={"to": to, "amount_halala": 1})
+    return Job(queue="mail", type="send_receipt", key=to, payload={"to": to, "amount_cents": 1})
 
 
 def charge_job() -> Job:
-    return Job(queue="charges", type="charge_card", key="o1", payload={"amount_halala": 4950})
+    return Job(queue="charges", type="charge_card", key="o1", payload={"amount_cents": 4950})
 
 
 def payout_requested() -> Event:
-    return Event(topic="payouts", type="payout.requested", key="a1", payload={"amount_halala": 4950})
+    return Event(topic="payouts", type="payout.requested", key="a1", payload={"amount_cents": 4950})
 
 
 @pytest.mark.long
@@ -199,7 +199,7 @@ def test_receipt_is_sent_once_despite_redis_data_loss(deployment: Deployment, ma
     (message,) = mailbox.messages
     assert message["Message-ID"] == f"<{job}@shop.example>"
     assert (message["To"], message["Subject"]) == ("ali@example.com", "Receipt for order o1")
-    assert "49.50 SAR" in str(message.get_payload())
+    assert "49.50 USD" in str(message.get_payload())
     assert deployment.scalar("SELECT count(*) FROM effects_orders") == 1
     assert deployment.scalar("SELECT outcome FROM processed_messages WHERE event_id = %s", job) == "applied"
 
@@ -215,7 +215,7 @@ def test_failed_attempt_rolls_back_its_receipt_job(deployment: Deployment) -> No
     deployment.publish(order_paid())
     worker = deployment.worker(mail.shop)
     with psycopg.connect(deployment.database_url) as connection:
-        connection.execute("ALTER TABLE effects_orders ADD CONSTRAINT refuses CHECK (amount_halala = 0)")
+        connection.execute("ALTER TABLE effects_orders ADD CONSTRAINT refuses CHECK (amount_cents = 0)")
     assert worker.run_once()[Outcome.APPLIED] == 0
     assert deployment.scalar("SELECT count(*) FROM outbox WHERE topic = 'queue/mail'") == 0
     with psycopg.connect(deployment.database_url) as connection:

@@ -30,8 +30,8 @@ def test_endpoint_and_handler_award_points(
     app = runpy.run_path(example.__file__)["app"]  # the module reads DATABASE_URL on import
     monkeypatch.delenv("DATABASE_URL")  # the relay and the consumer take it from the engine
     with TestClient(app) as http, psycopg.connect(database_url, autocommit=True) as connection:
-        assert http.post("/orders", json={"customer": "ali", "amount_halala": 500}).status_code == 204
-        assert http.post("/orders", json={"customer": "ali", "amount_halala": -1}).status_code == 422
+        assert http.post("/orders", json={"customer": "ali", "amount_cents": 500}).status_code == 204
+        assert http.post("/orders", json={"customer": "ali", "amount_cents": -1}).status_code == 422
         assert http.post("/customers/ali/awards", json={"points": 9}).status_code == 204
         eventually(lambda: connection.execute("SELECT FROM processed_messages").rowcount, 60)
         assert connection.execute("SELECT points FROM award ORDER BY points").fetchall() == [(5,), (9,)]
@@ -44,7 +44,7 @@ def test_handler_also_runs_with_session_factory(outbox_engine: Engine, outbox_ru
     loyalty.on("order.placed")(example.reward_order)
     with outbox_engine.begin() as connection:
         SQLModel.metadata.create_all(connection)
-        payload = {"customer": "ali", "amount_halala": 500}
+        payload = {"customer": "ali", "amount_cents": 500}
         record(connection, Event(topic="orders", type="order.placed", payload=payload))
     assert outbox_run(loyalty) == {"applied": 1}
     with outbox_engine.connect() as connection:

@@ -37,8 +37,8 @@ def test_view_and_handler_award_points(
         init_app(consumer, flask_app)
     assert flask_app.test_cli_runner().invoke(args="create-tables").exit_code == 0
     client = flask_app.test_client()
-    assert client.post("/orders", data={"customer": "ali", "amount_halala": 500}).status_code == 204
-    assert client.post("/orders", data={"customer": "ali", "amount_halala": "many"}).status_code == 400
+    assert client.post("/orders", data={"customer": "ali", "amount_cents": 500}).status_code == 204
+    assert client.post("/orders", data={"customer": "ali", "amount_cents": "many"}).status_code == 400
     assert client.post("/customers/ali/awards", data={"points": 9}).status_code == 204
     assert outbox_run(consumer) == {"applied": 1}
     assert awards(outbox_engine) == [5, 9]
@@ -54,7 +54,7 @@ def test_consumer_command_runs_handlers_in_threads(
     with flask_app.app_context():
         db.create_all()
         for points in range(1, 21):
-            flask_app.test_client().post("/orders", data={"customer": f"c{points}", "amount_halala": points * 100})
+            flask_app.test_client().post("/orders", data={"customer": f"c{points}", "amount_cents": points * 100})
         db.engine.dispose()
     outbox_run()  # publishes
     environment = os.environ | {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}

@@ -33,11 +33,11 @@ class Service:
 
     def top_up(self, key: str, amount: int = 5000, wallet: str = "w1") -> httpx.Response:
         return self.client.post(
-            f"/wallets/{wallet}/top-ups", json={"amount_halala": amount}, headers={"Idempotency-Key": key}
+            f"/wallets/{wallet}/top-ups", json={"amount_cents": amount}, headers={"Idempotency-Key": key}
         )
 
     def webhook(self, event: str, amount: int = 5000) -> httpx.Response:
-        body = {"id": event, "wallet_id": "w1", "amount_halala": amount}
+        body = {"id": event, "wallet_id": "w1", "amount_cents": amount}
         return self.client.post("/webhooks/payments", json=body)
 
     def rows(self, query: str) -> list[Any]:
@@ -46,7 +46,7 @@ class Service:
 
     @property
     def balances(self) -> dict[str, int]:
-        return dict(self.rows("SELECT id, balance_halala FROM fastapi_wallets"))
+        return dict(self.rows("SELECT id, balance_cents FROM fastapi_wallets"))
 
     @property
     def events(self) -> int:
@@ -114,11 +114,11 @@ def service(server: tuple[str, str]) -> Iterator[Service]:
 def test_repeated_request_replays_the_response(service: Service) -> None:
     responses = [service.top_up("click-1") for _ in range(3)]
     assert [(response.status_code, response.json()) for response in responses] == [
-        (201, {"wallet_id": "w1", "balance_halala": 15000})
+        (201, {"wallet_id": "w1", "balance_cents": 15000})
     ] * 3
     assert [response.headers.get("Idempotency-Replayed") for response in responses] == [None, "true", "true"]
-    assert service.top_up("click-2").json()["balance_halala"] == 20000
-    assert service.top_up("click-1", wallet="w2").json()["balance_halala"] == 5000
+    assert service.top_up("click-2").json()["balance_cents"] == 20000
+    assert service.top_up("click-1", wallet="w2").json()["balance_cents"] == 5000
     assert (service.balances, service.events) == ({"w1": 20000, "w2": 5000}, 3)
 
 
@@ -130,7 +130,7 @@ def test_concurrent_requests_credit_once_and_receive_equal_responses(service: Se
             service.wait_until_blocked(5)
         responses = [click.result(60) for click in clicks]
     assert {(response.status_code, response.text) for response in responses} == {
-        (201, '{"wallet_id":"w1","balance_halala":15000}')
+        (201, '{"wallet_id":"w1","balance_cents":15000}')
     }
     assert sorted(response.headers.get("Idempotency-Replayed", "") for response in responses) == ["", *["true"] * 4]
     assert (service.balances, service.events) == ({"w1": 15000}, 1)
@@ -138,7 +138,7 @@ def test_concurrent_requests_credit_once_and_receive_equal_responses(service: Se
 
 def test_invalid_request_stores_no_key(service: Service) -> None:
     assert service.top_up("click-1", amount=-1).status_code == 422
-    assert service.client.post("/wallets/w1/top-ups", json={"amount_halala": 1}).status_code == 422
+    assert service.client.post("/wallets/w1/top-ups", json={"amount_cents": 1}).status_code == 422
     assert service.top_up("").status_code == 422
     assert service.webhook("evt\x00").status_code == 400
     rejected = service.webhook("")

@@ -29,7 +29,7 @@ from sqlalchemy import text
 def outbox_prepare():
     def prepare(engine):
         with engine.begin() as connection:
-            connection.execute(text("CREATE TABLE account (id text PRIMARY KEY, halala bigint NOT NULL DEFAULT 0)"))
+            connection.execute(text("CREATE TABLE account (id text PRIMARY KEY, cents bigint NOT NULL DEFAULT 0)"))
     return prepare
 """
 _TESTS = """
@@ -45,7 +45,7 @@ wallet = Consumer("wallet", topics=["payments"])
 @wallet.on("payment.received")
 def credit(event, session):
     session.execute(
-        text("INSERT INTO account VALUES (:id, :n) ON CONFLICT (id) DO UPDATE SET halala = account.halala + :n"),
+        text("INSERT INTO account VALUES (:id, :n) ON CONFLICT (id) DO UPDATE SET cents = account.cents + :n"),
         {"id": event.key, "n": event.payload},
     )
 
@@ -58,7 +58,7 @@ def test_from_commit_to_effect(outbox_engine, outbox_run, outbox_key_prefix, n):
     assert outbox_run(wallet) == {"applied": 1}
     assert outbox_run(wallet) == {}
     with Session(outbox_engine) as session:
-        assert session.execute(text("SELECT halala FROM account")).scalar_one() == n
+        assert session.execute(text("SELECT cents FROM account")).scalar_one() == n
 """
 
 

@@ -135,7 +135,7 @@ def trace(_id: uuid.UUID, payload: bool) -> Trace:
         at(90_000),
         "public",
         OutboxRow(EVENT, 8_204_118, "771", "payments", "payment.received", "w1207", 12, 74, None, at(0)),
-        b'{\n  "amount_halala": 48000\n}' if payload else None,
+        b'{\n  "amount_cents": 48000\n}' if payload else None,
         kept_since=NOON - timedelta(days=7),
         sealed=True,
         batch=SealedBatch(BATCH, 38, at(4)),

@@ -53,7 +53,7 @@ class Deposit(msgspec.Struct, tag="deposit"):
 
 
 class Refund(msgspec.Struct, tag="refund"):
-    amount: Annotated[Decimal, msgspec.Meta(description="halala")]
+    amount: Annotated[Decimal, msgspec.Meta(description="cents")]
     reason: Annotated[str, msgspec.Meta(max_length=5)] = ""
 
 
