@@ -25,6 +25,11 @@ from consumer.ledger.statements import (
 
 #: A dead letter's topic. In rows that predate the column, it is derived from the stream name.
 TOPIC: LiteralString = "coalesce(topic, split_part(stream, ':', 1))"
+#: A dead letter's priority: the SQL form of `consumer.ledger.entries.priority`.
+_PRIORITY: LiteralString = """coalesce((
+    SELECT encode(fields[n + 1], 'escape') FROM generate_series(1, cardinality(fields), 2) AS n
+    WHERE starts_with(stream, 'queue/') AND fields[n] = 'priority' AND fields[n + 1] IN ('high', 'low') LIMIT 1
+), 'normal')"""
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
 
 
@@ -80,12 +85,12 @@ class OperatorActions(ConsumerQueries):
             WITH moved AS (
                 INSERT INTO {{message_failures}} (
                     consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason, past_gap,
-                    error_class, error, causes, traceback, first_failed_at, last_failed_at)
+                    error_class, error, causes, traceback, first_failed_at, last_failed_at, priority)
                 SELECT consumer, stream, stream_id, {TOPIC}, event_id, type, key, version, fields, 'failed',
                        id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
                            SELECT FROM {{message_failures}} w WHERE w.consumer = d.consumer AND w.topic = d.topic
                            AND w.key = d.key AND w.version < d.version),
-                       error_class, error, causes, traceback, first_failed_at, created_at
+                       error_class, error, causes, traceback, first_failed_at, created_at, {_PRIORITY}
                 FROM {{dead_letters}} d WHERE id = ANY (%(numbers)s::bigint[])
                 ORDER BY array_position(%(numbers)s::bigint[], id)
                 ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from outbox.envelope import PRIORITY, is_queue
 from outbox.transport import Delivery
 
 
@@ -13,6 +14,12 @@ def entry_id(delivery: Delivery) -> str:
 def flatten_fields(delivery: Delivery) -> list[bytes]:
     """Return alternating field names and values."""
     return [part for pair in delivery.fields.items() for part in pair]
+
+
+def priority(delivery: Delivery) -> str:
+    """Return a job's priority. Events are ``normal``, because their header of that name belongs to the application."""
+    found = delivery.fields.get(PRIORITY.encode())
+    return found.decode() if is_queue(delivery.stream) and found in (b"high", b"low") else "normal"
 
 
 def size(delivery: Delivery) -> int:

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -19,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from consumer.ledger.entries import entry_id, flatten_fields
+from consumer.ledger.entries import entry_id, flatten_fields, priority
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
@@ -36,6 +37,9 @@ LEASED_BYTES = 16 << 20
 #: The ``error_class`` of an event that its handler postponed.
 POSTPONED = "RetryLater"
 _NO_LEASE = uuid.UUID(int=0)
+#: The priority that each of 16 consecutive leased events prefers, as in queue_claim.lua: 1 is high, 2 normal and 3 low.
+#: If it has no due event, the nearest priority is taken.
+_ROTATION = (1, 2, 1, 1, 1, 2, 1, 1, 1, 2, 1, 1, 1, 2, 1, 3)
 
 
 @dataclass(slots=True)
@@ -100,14 +104,22 @@ class ScheduledRetry:
 
 
 class Retries(ConsumerQueries):
-    """The scheduled retries and parked events of one consumer."""
+    """The scheduled retries and parked events of one consumer.
+
+    An instance remembers its place in the rotation of priorities, so a worker must lease through the same one.
+    """
+
+    def __init__(self, consumer: str, schema: str = "public") -> None:
+        super().__init__(consumer, schema)
+        self._rotation = deque(_ROTATION)
 
     def lease(
         self, connection: Connection, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
     ) -> tuple[list[LeasedRetry], float | None]:
         """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
-        Skips locked rows. Scans message_failures_due and locks only the selected rows.
+        Priorities rotate as in a queue; within one, the longest due event comes first. Scans message_failures_lease,
+        skips locked rows, and locks up to `limit` rows of each priority.
 
         Args:
             connection: In autocommit mode.
@@ -115,38 +127,52 @@ class Retries(ConsumerQueries):
             token: Add the events to this lease instead of a new one.
 
         Returns:
-            The events, and the seconds until the next one is due (None if there is none).
+            The events in the order to run them, and the seconds until the next one is due (None if there is none).
         """
         statement = """
             WITH RECURSIVE due AS MATERIALIZED (
-                SELECT ARRAY(
+                SELECT rank, ARRAY(
                     SELECT id FROM {message_failures}
-                    WHERE consumer = %s AND next_attempt_at <= now() AND (starts > 0) = %s
-                    ORDER BY next_attempt_at, id LIMIT %s FOR UPDATE SKIP LOCKED) AS ids
-            ), sized (n, id, next_attempt_at, bytes) AS (
-                -- Recursive, so that only the leased rows are decompressed to learn their size.
-                SELECT 0, NULL::bigint, NULL::timestamptz, 0::bigint
+                    WHERE consumer COLLATE "C" = %(consumer)s AND (starts > 0)::integer = %(suspect)s
+                        AND priority = name AND next_attempt_at <= now()
+                    -- Hiding the limit makes the planner prefer the index order, even if it expects few rows.
+                    ORDER BY next_attempt_at, id LIMIT (SELECT %(limit)s) FOR UPDATE SKIP LOCKED) AS ids
+                FROM (VALUES (1, 'high'), (2, 'normal'), (3, 'low')) AS priorities (rank, name)
+            ), chosen (n, id, taken, bytes) AS (
+                -- One row per step, so that only the leased rows are decompressed to learn their size.
+                -- `taken` counts the chosen rows of each rank.
+                SELECT 0, NULL::bigint, ARRAY[0, 0, 0], 0::bigint
                 UNION ALL
-                SELECT n + 1, f.id, f.next_attempt_at,
-                       bytes + (SELECT coalesce(sum(octet_length(part)), 0) FROM unnest(f.fields) AS part)
-                FROM sized, LATERAL (
-                    SELECT id, next_attempt_at, fields FROM {message_failures}
-                    WHERE id = (SELECT ids FROM due)[n + 1] LIMIT 1) AS f
-                WHERE bytes < %s
+                SELECT n + 1, head.id, taken[:rank - 1] || (taken[rank] + 1) || taken[rank + 1:], bytes + (
+                    SELECT coalesce(sum(octet_length(part)), 0) FROM {message_failures}, unnest(fields) AS part
+                    WHERE id = head.id)
+                FROM chosen, LATERAL (
+                    SELECT rank, ids[taken[rank] + 1] AS id FROM due WHERE taken[rank] < cardinality(ids)
+                    ORDER BY abs(rank - (%(rotation)s::integer[])[n %% %(period)s + 1]), rank LIMIT 1) AS head
+                WHERE n < %(limit)s AND bytes < %(bytes)s
             ), leased AS (
-                UPDATE {message_failures} f
-                SET lease = %s, starts = starts + 1, next_attempt_at = clock_timestamp() + make_interval(secs => %s)
-                FROM sized WHERE f.id = sized.id AND f.id = ANY ((SELECT ids FROM due)::bigint[])
-                RETURNING f.*, sized.next_attempt_at AS was_due_at
+                UPDATE {message_failures}
+                SET lease = %(token)s, starts = starts + 1,
+                    next_attempt_at = clock_timestamp() + make_interval(secs => %(seconds)s)
+                WHERE id = ANY (ARRAY(SELECT id FROM chosen)) RETURNING *
             )
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
                    coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
-            FROM leased ORDER BY was_due_at, id
+            FROM leased JOIN chosen USING (id) ORDER BY n
         """
         token = token or uuid.uuid4()
+        values = {
+            "consumer": self.consumer,
+            "rotation": list(self._rotation),
+            "period": len(self._rotation),
+            "bytes": LEASED_BYTES,
+            "token": token,
+            "seconds": seconds,
+        }
         for suspect, number in ((True, 1), (False, limit))[not suspects :]:
-            parameters = (self.consumer, suspect, number, LEASED_BYTES, token, seconds)
+            parameters = values | {"suspect": int(suspect), "limit": number}
             if rows := self._run(connection, statement, parameters, binary=True).fetchall():
+                self._rotation.rotate(-len(rows))
                 return [leased_from_row(row, token, seconds) for row in rows], 0.0
         next_due = """
             SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {message_failures} WHERE consumer = %s
@@ -182,13 +208,13 @@ class Retries(ConsumerQueries):
             INSERT INTO {message_failures} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,
                 reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback,
-                dead_letter)
+                dead_letter, priority)
             SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
                    %(version)s::bigint, %(fields)s::bytea[], %(reason)s,
                    clock_timestamp() + make_interval(secs => %(seconds)s),
                    CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
                    %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s,
-                   %(causes)s::text[], %(traceback)s, %(dead_letter)s
+                   %(causes)s::text[], %(traceback)s, %(dead_letter)s, %(priority)s
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
         update = """
@@ -204,6 +230,7 @@ class Retries(ConsumerQueries):
                 event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
                     SELECT FROM {message_failures} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
                 type = %(type)s, key = %(key)s, version = %(version)s, dead_letter = %(dead_letter)s,
+                priority = %(priority)s,  -- an earlier release may have inserted the row without it
                 error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
                 causes = coalesce(%(causes)s::text[], causes), traceback = coalesce(%(traceback)s, traceback),
                 last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END
@@ -230,6 +257,7 @@ class Retries(ConsumerQueries):
                 "causes": retry.causes,
                 "traceback": retry.traceback,
                 "dead_letter": retry.dead_letter,
+                "priority": priority(delivery),
             }
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id})

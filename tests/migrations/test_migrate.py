@@ -16,6 +16,7 @@ import pytest
 from psycopg import sql
 from sqlalchemy.pool import NullPool
 
+from consumer.ledger import Ledger
 from outbox import Event, SettingsError, Writer, record
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.errors import SchemaError
@@ -331,6 +332,25 @@ def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
     schema.upgrade(empty_database_url, "consumer")
     with psycopg.connect(empty_database_url) as connection:
         assert connection.execute("SELECT cut FROM dead_letters ORDER BY id").fetchall() == [(False,), (True,)]
+
+
+@pytest.mark.parametrize("revision", ["consumer_0005", "consumer_0009"])
+def test_upgrade_preserves_scheduled_retries(empty_database_url: str, revision: str) -> None:
+    config = schema._config("consumer", "public")
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+        config.attributes["connection"] = opened
+        alembic.command.upgrade(config, revision)
+    old_insert = (
+        "INSERT INTO message_failures (consumer, stream, stream_id, topic, fields, reason) "
+        "VALUES ('c', 'queue/q', %s, 'queue/q', '{priority,low}', 'failed')"
+    )
+    with psycopg.connect(empty_database_url, autocommit=True) as connection:
+        connection.execute(old_insert, ("before",))
+        schema.upgrade(empty_database_url, "consumer")
+        connection.execute(old_insert, ("after",))
+        leased, _ = Ledger("c").retries.lease(connection, 60, 9)
+    assert [row.receipt for row in leased] == ["before", "after"]
+    assert [row.fields for row in leased] == [{b"priority": b"low"}] * 2
 
 
 @pytest.mark.long
