@@ -25,7 +25,7 @@ SEEN = datetime.datetime(2026, 7, 1, 12, 30, tzinfo=datetime.UTC)
 
 
 def event(**more: Any) -> Event:
-    return Event(topic="orders", type="order.placed", key="ali", payload={"amount_halala": 500}, **more)
+    return Event(topic="orders", type="order.placed", key="ali", payload={"amount_cents": 500}, **more)
 
 
 def count(url: str, table: str) -> int:
@@ -123,7 +123,7 @@ def shop(django_database_url: str) -> Iterator[Shop]:
 def total(customer: str = "ali") -> Any:
     from examples.django.orders.models import Total
 
-    return Total.objects.create(customer=customer, amount_halala=1, last_order_at=SEEN)
+    return Total.objects.create(customer=customer, amount_cents=1, last_order_at=SEEN)
 
 
 def test_orm_writes_commit_with_the_ledger_row(shop: Shop) -> None:

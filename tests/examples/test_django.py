@@ -45,15 +45,15 @@ def test_each_order_is_added_to_the_total_once(
 
     client, totals = Client(), load("examples.django.orders.handlers:totals")
     for amount in (500, 700):
-        response = client.post("/orders", {"customer": "ali", "amount_halala": amount})
+        response = client.post("/orders", {"customer": "ali", "amount_cents": amount})
         assert response.status_code == 201
-    with pytest.raises(Exception, match="order_amount_halala_check"):
-        client.post("/orders", {"customer": "ali", "amount_halala": -1})
+    with pytest.raises(Exception, match="order_amount_cents_check"):
+        client.post("/orders", {"customer": "ali", "amount_cents": -1})
     assert Order.objects.count() == 2
-    assert client.post("/store-sales", {"customer": "ali", "amount_halala": 30}).status_code == 204
+    assert client.post("/store-sales", {"customer": "ali", "amount_cents": 30}).status_code == 204
     assert totals.database == "default"
     assert outbox_run(totals) == {"applied": 2}
-    assert list(Total.objects.values_list("customer", "amount_halala")) == [("ali", 1230)]
+    assert list(Total.objects.values_list("customer", "amount_cents")) == [("ali", 1230)]
 
 
 def test_examples_own_test_passes(django_database_url: str) -> None:

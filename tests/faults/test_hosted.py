@@ -76,7 +76,7 @@ def test_sharded_endpoint_delivers_backfills_and_reports(sharded: BackfillHarnes
 @contextmanager
 def running(process: Relay | Worker) -> Iterator[Callable[[], Any]]:
     """Run a relay or worker in a thread, and yield a function that returns its health."""
-    (heartbeat,) = process.pulses.values()
+    (heartbeat,) = process.heartbeats.values()
     thread = threading.Thread(target=process.run)
     thread.start()
     try:

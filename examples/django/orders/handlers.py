@@ -10,4 +10,4 @@ totals = Consumer("totals", topics=["orders"], database="default")
 
 @totals.on("order.placed")
 def add_order(event: Envelope) -> None:
-    add_to_total(event.payload["customer"], event.payload["amount_halala"], event.time or timezone.now())
+    add_to_total(event.payload["customer"], event.payload["amount_cents"], event.time or timezone.now())

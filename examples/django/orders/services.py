@@ -9,17 +9,17 @@ from outbox import Event, record
 
 
 @transaction.atomic
-def place_order(customer: str, amount_halala: int) -> Order:
-    order = Order.objects.create(customer=customer, amount_halala=amount_halala)
-    payload = {"customer": customer, "amount_halala": amount_halala}
+def place_order(customer: str, amount_cents: int) -> Order:
+    order = Order.objects.create(customer=customer, amount_cents=amount_cents)
+    payload = {"customer": customer, "amount_cents": amount_cents}
     record(connection, Event(topic="orders", type="order.placed", key=customer, payload=payload))
     return order
 
 
 @transaction.atomic
-def add_to_total(customer: str, amount_halala: int, ordered_at: datetime) -> None:
-    new = {"amount_halala": 0, "last_order_at": ordered_at}
+def add_to_total(customer: str, amount_cents: int, ordered_at: datetime) -> None:
+    new = {"amount_cents": 0, "last_order_at": ordered_at}
     total, _ = Total.objects.select_for_update().get_or_create(customer=customer, defaults=new)
-    total.amount_halala += amount_halala
+    total.amount_cents += amount_cents
     total.last_order_at = max(total.last_order_at, ordered_at)
     total.save()

@@ -11,8 +11,8 @@ from outbox.testing import capture
 class OrdersTest(TestCase):
     def test_order_is_added_to_the_total(self) -> None:
         with capture() as events:
-            self.client.post("/orders", {"customer": "ali", "amount_halala": 500})
+            self.client.post("/orders", {"customer": "ali", "amount_cents": 500})
         self.assertEqual([(event.type, event.key) for event in events], [("order.placed", "ali")])
 
         Rehearsal(totals).deliver(*events)  # delivers each event twice
-        self.assertEqual(Total.objects.get(pk="ali").amount_halala, 500)
+        self.assertEqual(Total.objects.get(pk="ali").amount_cents, 500)

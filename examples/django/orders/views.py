@@ -12,7 +12,7 @@ from examples.django.orders.services import add_to_total, place_order
 @csrf_exempt
 @require_POST
 def create_order(request: HttpRequest) -> JsonResponse:
-    order = place_order(request.POST["customer"], int(request.POST["amount_halala"]))
+    order = place_order(request.POST["customer"], int(request.POST["amount_cents"]))
     return JsonResponse({"order": order.pk}, status=201)
 
 
@@ -20,7 +20,7 @@ def create_order(request: HttpRequest) -> JsonResponse:
 @require_POST
 def create_store_sale(request: HttpRequest) -> HttpResponse:
     """Count a sale in a physical store, which has no order."""
-    add_to_total(request.POST["customer"], int(request.POST["amount_halala"]), timezone.now())
+    add_to_total(request.POST["customer"], int(request.POST["amount_cents"]), timezone.now())
     return HttpResponse(status=204)
 
 

@@ -16,7 +16,7 @@ from tests.support.bank import ADD_NOTE, ADD_ORPHAN, Bank, delivery
 from tests.support.failing_handlers import errors
 
 pytestmark = pytest.mark.usefixtures("django_database_url")
-FIELDS = {"amount_halala": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}
+FIELDS = {"amount_cents": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}
 
 
 def totals():
@@ -66,7 +66,7 @@ def add_alias():
 @pytest.mark.parametrize("raw", [False, True])
 def test_only_applied_events_leave_rows(bank, raw):
     def handle(event, session):
-        apps.get_model("orders", "Order").objects.create(customer="ali", amount_halala=event.payload)
+        apps.get_model("orders", "Order").objects.create(customer="ali", amount_cents=event.payload)
         if event.payload in (3, 9, 15):
             raise ValueError
 

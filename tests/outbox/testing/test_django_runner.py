@@ -35,7 +35,7 @@ def note(key):
 class Committed:
     def test_only_committed_events_count(self):
         events = self.enterContext(capture())
-        self.client.post("/orders", {"customer": "ali", "amount_halala": 500})
+        self.client.post("/orders", {"customer": "ali", "amount_cents": 500})
         with transaction.atomic():
             with transaction.atomic():
                 note("kept")

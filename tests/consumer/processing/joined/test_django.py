@@ -16,7 +16,7 @@ from outbox import Event, record
 from tests.support.application import error, run
 
 pytestmark = pytest.mark.usefixtures("django_database_url")
-FIELDS = {"amount_halala": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}
+FIELDS = {"amount_cents": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}
 
 
 def totals():
