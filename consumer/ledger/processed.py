@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
 from consumer.ledger.key_backlog import OrderingKey, lock_id
+from consumer.ledger.retries import LeasedRetry
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
@@ -38,6 +39,7 @@ class InsertResult(enum.Enum):
     DUPLICATE = b"0"
     OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or early, or the key is blocked
     READY = b"2"  # the ledger row was inserted, and the version, if any, was advanced
+    SKIPPED = b"3"  # nothing was written, because the lease was lost or the event is not first in its key's backlog
 
 
 class ProcessedMessages(ConsumerQueries):
@@ -107,14 +109,18 @@ class ProcessedMessages(ConsumerQueries):
                   set_config('lock_timeout', current_setting('consumer.lock_timeout'), true)
     """
     # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
-    _INSERT_ONE = """
+    _BEFORE = """
         WITH before AS MATERIALIZED (
             SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', $1, true),
                    set_config('application_name', $2, true)
-        ), inserted AS (
+        )"""
+    _INSERT_ONE = (
+        _BEFORE
+        + """, inserted AS (
             INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
             ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
         )"""
+    )
     _INSERT_ORDERED = (
         _INSERT_ONE
         + """, advanced AS (
@@ -143,6 +149,56 @@ class ProcessedMessages(ConsumerQueries):
         ) AS r (result)
         """
     )
+
+    _INSERT_FROM_BACKLOG = (
+        _BEFORE
+        + """, heads AS MATERIALIZED (
+            SELECT ARRAY(
+                SELECT event_id FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6
+                ORDER BY position LIMIT 2) AS ids
+            FROM before
+        ), leased AS (
+            DELETE FROM {message_failures}
+            WHERE id = $8::bigint AND lease = $9::uuid AND $4::uuid = (SELECT ids[1] FROM heads) RETURNING 1
+        ), inserted AS (
+            INSERT INTO {processed_messages} AS p (consumer, event_id) SELECT $3, $4 FROM leased
+            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
+            WHERE p.outcome = 'waiting' RETURNING 1
+        ), finished AS (
+            DELETE FROM {consumer_key_backlog} WHERE consumer = $3 AND event_id = (SELECT $4 FROM leased)
+        ), following AS (
+            UPDATE {message_failures} SET
+                lease = CASE WHEN lease = $9 THEN lease END,
+                starts = CASE WHEN lease = $9 THEN starts + 1 ELSE starts END,
+                next_attempt_at = clock_timestamp()
+                    + make_interval(secs => CASE WHEN lease = $9 THEN $10::float8 ELSE 0 END)
+            WHERE id = (
+                SELECT id FROM {message_failures}
+                WHERE consumer = $3 AND event_id = (SELECT ids[2] FROM heads, leased)
+                    AND coalesce(next_attempt_at, 'infinity') = 'infinity'  -- IS NULL could scan message_failures_due
+                FOR UPDATE SKIP LOCKED)
+        )
+        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
+        FROM before, (
+            SELECT CASE
+                WHEN NOT EXISTS (SELECT FROM leased) THEN 3
+                WHEN count(*) = 0 THEN 0
+                WHEN pg_advisory_xact_lock($7::bigint)::text = '' THEN 2
+            END FROM inserted
+        ) AS r (result)
+        """
+    )
+
+    def insert_from_backlog(
+        self, event_id: uuid.UUID, key: OrderingKey, leased: LeasedRetry, lock_timeout_seconds: float
+    ) -> Insert:
+        """Like `insert_keyed`, for a leased event. It is ready if it is first in its key's backlog.
+
+        The statement then also deletes the event's ``message_failures`` row and does what `KeyBacklog.finish` does.
+        """
+        _, values = self.insert_keyed(event_id, key, lock_timeout_seconds)
+        lease = [str(leased.id), leased.lease.hex, f"{leased.lease_seconds:f}"]
+        return qualify(self.schema, self._INSERT_FROM_BACKLOG), values + lease
 
     def insert_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Insert:
         """Like `insert_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""

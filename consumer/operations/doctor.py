@@ -275,7 +275,7 @@ def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> It
     """Check the lane count and retention that the relay stored in the stream metadata."""
     for topic in consumer.topics:
         lanes = settings.lanes.get(topic, 1)
-        published = next(published_lanes(router, topic), None)
+        published = next(published_lanes(router, topic, lanes), None)
         if published is None:
             yield _unpublished(router, consumer, topic)
             continue

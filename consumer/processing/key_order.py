@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from consumer.ledger import OrderingKey
-from consumer.processing.outcomes import LOCKED, PARKED, READY, SET_ASIDE, Item, Outcome
+from consumer.processing.outcomes import LOCKED, PARKED, SET_ASIDE, Item, Outcome
 
 
 class StoppedKeys:
@@ -39,10 +39,8 @@ class StoppedKeys:
 
 
 def set_aside(items: Iterable[Item]) -> bool:
-    """Mark new events of one key, none of which has started, to be parked together. Return whether there were any."""
-    marked = [
-        item for item in items if item.stage is READY and item.handler and not (item.outcome or item.leased_retry)
-    ]
+    """Mark unstarted new events of one key to be parked together. Return whether there were any."""
+    marked = [item for item in items if item.is_runnable and not (item.outcome or item.leased_retry)]
     for item in marked:
         item.advance(SET_ASIDE)
     return bool(marked)

@@ -199,7 +199,8 @@ class Runner:
         """If the unit is unfinished, keep the later items of its key from running."""
         last = unit[-1]
         self._stopped.record(last)
-        if last.blocks_key and set_aside(item for item in self._items if item.ordering_key == last.ordering_key):
+        same_key = (item for item in self._items if item.ordering_key == last.ordering_key)
+        if last.blocks_key and not last.leased_retry and set_aside(same_key):
             self._plan()
 
     def _attempt(self, unit: Unit) -> list[Unit]:

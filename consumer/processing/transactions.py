@@ -287,11 +287,15 @@ class Transactions:
 
 
 def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert | None:
-    """Return the one statement that prepares a single new event for its handler. Other units need `Bookkeeper`."""
-    item = unit[0]
-    if len(unit) > 1 or item.event is None or item.leased_retry or not item.is_runnable:
+    """Return the one statement that prepares a single event for its handler. Other units need `Bookkeeper`."""
+    item, key = unit[0], unit[0].ordering_key
+    if len(unit) > 1 or item.event is None or not item.is_runnable:
         return None
-    if key := item.ordering_key:
+    if row := item.leased_retry:
+        if key is None or item.entity:
+            return None
+        return ledger.processed.insert_from_backlog(item.event.id, key, row, lock_seconds)
+    if key:
         return ledger.processed.insert_keyed(item.event.id, key, lock_seconds)
     return ledger.processed.insert_one(item.event.id, item.entity, item.version, lock_seconds)
 

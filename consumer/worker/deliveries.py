@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from consumer.ledger import LeasedRetry
-from consumer.processing.outcomes import DUPLICATE, LOCKED, STALE, Item
+from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.errors import TransportError
@@ -102,14 +102,18 @@ class Deliveries:
         with self._lock:
             finished = self._move([item.delivery for item in done.values()], (FETCHED, RUNNING), FINISHED)
             self._finished.update((number, done[number]) for number in map(id, finished))
-            self.forget([item.delivery for item in others])  # a retry's own transaction has ended its lease
+            self.forget([item.delivery for item in others])
         if self._context.consumer.has_queues:
             self._update_statuses(others)
-        if locked := [item.delivery for item in others if item.outcome is LOCKED]:
-            # They stay pending until their claims expire. Counting them would make them poison messages.
-            if uncounted := [replace(d, count=d.count - 1) for d in claimed(locked) if d.count > 1]:
-                self._transport.recount(self._group, self._name, uncounted)
-            self._gateway.release(leased(locked))
+        # Locked deliveries stay pending until their claims expire. Counting them would make them poison messages.
+        locked = claimed(item.delivery for item in others if item.outcome is LOCKED)
+        if uncounted := [replace(each, count=each.count - 1) for each in locked if each.count > 1]:
+            self._transport.recount(self._group, self._name, uncounted)
+        # A retry that was locked, or read ahead in vain, had no transaction to end its lease.
+        unstarted = [
+            item for item in others if item.outcome is LOCKED or (item.outcome is PARKED and not item.next_retry)
+        ]
+        self._gateway.release(leased(item.delivery for item in unstarted))
 
     def acknowledge(self) -> None:
         """Save a checkpoint that covers the finished deliveries, then acknowledge them, with the status of jobs.

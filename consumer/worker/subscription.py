@@ -25,9 +25,10 @@ _REMIND_SECONDS = 60.0
 _ABANDONED_SECONDS = 3600.0
 
 
-def published_lanes(transport: Transport, topic: str) -> Iterator[StreamInfo]:
+def published_lanes(transport: Transport, topic: str, lanes: int = 1) -> Iterator[StreamInfo]:
     """Yield the metadata in which a relay has stated the topic's lane count. `consumer doctor` also checks it."""
-    for stream in [topic] if is_queue(topic) else [topic, f"{topic}:0"]:  # every lane count uses one of these
+    others = [] if is_queue(topic) else [topic, f"{topic}:0"]  # every lane count uses one of these
+    for stream in dict.fromkeys([*streams_of(topic, lanes), *others]):
         with suppress(StreamUnusable):
             info = transport.info(stream)
             if info.lanes is not None and stream in streams_of(topic, info.lanes):

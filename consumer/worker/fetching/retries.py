@@ -18,7 +18,7 @@ _SUSPECTS_SECONDS = 5.0
 #: Poll interval for due retries while there is other work.
 _LEASE_SECONDS = 0.25
 #: Maximum parked events that are read ahead per key.
-_READ_AHEAD = 64
+_READ_AHEAD = 256
 #: Minimum delay between sweeps of the blocked keys, as a multiple of the last sweep's duration.
 _SWEEP_DELAY_FACTOR = 10.0
 #: Interval between sweeps for a consumer that has neither Order.KEY handlers nor blocked keys.

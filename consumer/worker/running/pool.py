@@ -122,7 +122,7 @@ class HandlerPool:
         if detached:
             error = _error_of(self._processor.confirm, [entry.item for entry in detached])
             with self._changed:
-                self._finish(detached, 0.0, error)
+                self._finish(detached, None, error)
 
     def withdraw(self, is_wanted: Callable[[Item], bool] = lambda _: True) -> list[Item]:
         """Remove and return the waiting items that `is_wanted` selects."""
@@ -216,7 +216,7 @@ class HandlerPool:
         while source and len(chunk) < limit and not (first.is_isolated or source[0].is_isolated):
             item = source[0].item
             singles, size = singles + item.is_single, size + bytes_of([item.delivery])
-            is_long = singles * self.item_seconds > _CHUNK_SECONDS and not is_parking
+            is_long = singles * self.item_seconds > _CHUNK_SECONDS and not (is_parking or item.outcome)
             if size > FETCH_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
                 break
             chunk.append(heapq.heappop(heap) if isinstance(source, list) else source.popleft())
@@ -235,7 +235,7 @@ class HandlerPool:
         self._processors.append(self._processor.for_another_thread(self._progress.concurrent_handler()))
         return self._processors[-1]
 
-    def _finish(self, entries: list[Entry], seconds: float, error: BaseException | None) -> None:
+    def _finish(self, entries: list[Entry], seconds: float | None, error: BaseException | None) -> None:
         """Move a chunk's or call's entries out of the running state, and start the next ones."""
         # After an error, outcomes may not be durable.
         finished = [] if error else [entry for entry in entries if entry.item.outcome or entry.item.was_called]
@@ -244,7 +244,7 @@ class HandlerPool:
         self._backlog.end(finished, unfinished)
         self._finished += [entry.item for entry in finished]
         self._started -= _weight(entries)
-        if seconds and (done := len(finished)) and finished[0].item.stage is not SET_ASIDE:
+        if seconds is not None and (done := len(finished)) and finished[0].item.stage is not SET_ASIDE:
             known = self.item_seconds if self.item_seconds < math.inf else seconds / done
             self.item_seconds = (1 - _LATEST_WEIGHT) * known + _LATEST_WEIGHT * seconds / done
         self._running, self._is_isolating = self._running - 1, False

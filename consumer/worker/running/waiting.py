@@ -10,14 +10,14 @@ Invariants:
 from __future__ import annotations
 
 import heapq
-import itertools
 import time
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
+from itertools import count, takewhile
 
 from consumer.processing.key_order import set_aside
-from consumer.processing.outcomes import LOCKED, Item
+from consumer.processing.outcomes import LOCKED, PARKED, Item
 
 
 @dataclass(slots=True, order=True)
@@ -50,7 +50,7 @@ class Backlog:
         self.direct: list[Entry] = []
         self._successors: dict[Hashable, deque[Entry]] = {}  # has each key with a ready or running entry
         self._locked: set[Hashable] = set()  # keys with a LOCKED item, until `remove_locked`
-        self._numbers = itertools.count()
+        self._numbers = count()
 
     @property
     def ready(self) -> int:
@@ -81,7 +81,10 @@ class Backlog:
                 self._successors[entry.key].appendleft(entry)
         self._locked.update(entry.key for entry in finished if entry.item.outcome is LOCKED and entry.item.ordering_key)
         for key in {entry.key for entry in finished if entry.item.blocks_key}:
-            set_aside(successor.item for successor in self._successors[key])
+            items = [successor.item for successor in self._successors[key]]
+            set_aside(items)
+            for item in takewhile(lambda item: item.leased_retry and item.leased_retry.read_ahead_of, items):
+                item.outcome = PARKED  # as its row still is
         for key in {entry.key for entry in (*finished, *unfinished)} - self._locked - {None}:
             if successors := self._successors[key]:
                 self._make_ready(successors.popleft())
