@@ -131,7 +131,7 @@ def applies_versions_again() -> None:
 
 def _disable_checkpoints() -> None:
     """Checkpoints flush commits and recover lost ones too, which would conceal a defect in the barrier."""
-    _patch(Checkpointer, "run_due", lambda self, **_: None)
+    _patch(Checkpointer, "verify", lambda self, **_: None)
     _patch(Checkpointer, "save", lambda self, streams: None)
 
 

@@ -309,7 +309,7 @@ class _WorkerUntilIdle(Worker):
     def run_once(self) -> Counter[Any]:
         # Poll in every iteration, so that the number of rounds in a backfill does not depend on timing.
         if self._fetcher._gaps._requests:
-            self._subscription.gaps_timer.trigger()
+            self._fetcher._gaps.poll_soon()
         counts = super().run_once()
         self._quiet = 0 if counts else self._quiet + 1
         if self._quiet == 2:

@@ -20,10 +20,9 @@ from consumer.ledger import Ledger, Operations, Selection
 from consumer.operations import dead_letters
 from consumer.processing import runner
 from consumer.settings import ConsumerSettings
-from consumer.worker import groups, maintenance, subscription
+from consumer.worker import loop, maintenance
 from consumer.worker.fetching import fetcher, reclaim, retries
-from consumer.worker.pausing import limits
-from consumer.worker.running import progress
+from consumer.worker.running import progress, serial
 from outbox import scheduler
 from outbox.envelope import uuid7
 from tests.proof.models.promises import Delivery, Effects
@@ -66,12 +65,10 @@ class ConsumerMachine(FaultMachine):
         super().__init__()
         self.clock = Clock()
         self._stack = ExitStack()
-        for module in (scheduler, fetcher, groups, limits, maintenance, progress, reclaim, retries, subscription):
+        for module in (scheduler, fetcher, maintenance, progress, reclaim, retries, serial):
             self._stack.enter_context(mock.patch.object(module, "time", self.clock))
         # With the default intervals, maintenance would run at almost every step.
-        self._stack.enter_context(
-            mock.patch.multiple(maintenance, _PARTITION_SECONDS=3600.0, _STREAM_CLEANUP_SECONDS=3600.0)
-        )
+        self._stack.enter_context(mock.patch.object(loop, "INTERVAL_SECONDS", 3600.0))
         self._stack.enter_context(mock.patch.object(runner, "_FLUSH_SECONDS", math.inf))
         self.sandbox.begin()
         self.db = self.sandbox.connect()

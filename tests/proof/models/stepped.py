@@ -186,8 +186,7 @@ class SteppedWorker(Stepped):
         read = self._transport.read
         _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
         self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
-        for renewal in (self._worker._held.claims, self._worker._held._leases):
-            _replace(renewal, "keep", lambda: None)  # no background thread
+        _replace(self._worker._renewal, "start", lambda: None)  # no background threads
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
@@ -208,7 +207,6 @@ class SteppedWorker(Stepped):
         self._worker._failed(error)
 
     def _disconnect(self) -> None:
-        self._worker._held.claims.close()
         self._worker._engine.dispose()
         self._transport.close()
 
@@ -222,6 +220,3 @@ class SteppedLaneWorker(SteppedWorker):
         super().__init__(settings.model_copy(update={"block_seconds": 0.001}), consumer)
         for name in ("read", "claim", "pending_entries"):
             _suspend_around(self._transport, name, self.reach)
-        sequencer = self._worker._fetcher._sequencer
-        assert sequencer is not None
-        _replace(sequencer.lanes._keepalive, "start", lambda: None)
