@@ -48,8 +48,8 @@ class InsertScripts:
 
 @lru_cache(maxsize=64)
 def _template(statement: str) -> str:
-    casts = dict(re.findall(r"\$(\d)(::\w+)", statement))  # each literal needs its parameter's cast
-    return re.sub(r"\$(\d)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
+    casts = dict(re.findall(r"\$(\d+)(::\w+)", statement))  # each literal needs its parameter's cast
+    return re.sub(r"\$(\d+)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
 
 
 @lru_cache(maxsize=64)

@@ -98,6 +98,24 @@ def test_failure_blocks_only_its_key(app, bank):
     assert bank.notes == ["b1", "a1", "a2"]
 
 
+def test_long_key_backlog_is_parked_and_released_in_order(app, bank):
+    failing, consumer, notes = {f"0 {AWKWARD}"}, app.consumer(), [f"{n} {AWKWARD}" for n in range(60)]
+
+    def note(event):
+        app.add_note(event.payload)
+        if event.payload in failing:
+            raise ValueError
+
+    consumer.on("e", order=Order.KEY)(app.adapted(note))
+    worker = processor(bank, consumer)
+    assert worker.process([delivery("e", each, key=AWKWARD) for each in notes]) == ["retry"] + ["parked"] * 59
+    failing.clear()
+    first = eventually(lambda: worker.gateway.lease(60, 9)[0])
+    following = worker.gateway.query(Ledger("bank").key_backlog.read_ahead, first, 99)
+    assert worker.process([*first, *following]) == ["applied"] * 60
+    assert (bank.notes, bank.failures) == (notes, [])
+
+
 def test_locked_ledger_row_of_the_next_event_does_not_fail_this_one(app, bank):
     """The next event's ledger insert shares a round trip with the commit."""
     consumer, calls = app.consumer(), []
