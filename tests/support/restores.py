@@ -9,6 +9,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.errors import StaleConsumer
+from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
@@ -108,10 +109,9 @@ class Scene:
                     self.redis.hset(key, name, f"{seq}:{joined - seconds * 1000}:{max(0, seen - seconds * 1000)}")
 
 
-def check(worker):
+def check(worker, takeover_seconds=TAKEOVER):
     """Run the periodic check now, including the update of the positions."""
-    worker._checkpointer.timer.trigger()
-    worker._checkpointer._positions_timer.trigger()
+    advance_clock(worker, takeover_seconds)
     return worker.run_once()
 
 

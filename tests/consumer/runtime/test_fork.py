@@ -25,6 +25,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
 from tests.support import forkserver
+from tests.support.clocks import advance_clock
 from tests.support.cluster import Cluster
 from tests.support.consumer_harness import ConsumerHarness
 from tests.support.paths import ROOT
@@ -200,16 +201,21 @@ def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
         key_prefix=prefix,
         block_seconds=0.01,  # type: ignore[arg-type]
     )
+
+    def sessions() -> set[Any]:
+        query = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE %s"
+        with psycopg.connect(database_url) as connection:
+            return set(connection.execute(query, ["%consumer ledger"]))
+
     with closing(Worker(Consumer("ledger", topics=["jobs"]), settings)) as worker:
         worker.run_once()
         for work in (worker.run_once, worker.run):
             assert in_a_child(work).startswith("SettingsError: ")
-        with worker._engine.connect() as connection:
-            before = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
+        before = sessions()
         assert in_a_child(worker.close) == "nothing"
-        with worker._engine.connect() as connection:
-            assert connection.exec_driver_sql("SELECT pg_backend_pid()").scalar() == before
+        advance_clock(worker, 10)  # the next iteration queries PostgreSQL
         worker.run_once()
+        assert set() < sessions() <= before, "the parent did not have to reconnect"
 
 
 def test_o_82_inherited_relay_is_refused_and_the_parent_continues(

@@ -15,7 +15,7 @@ from consumer import Consumer
 from consumer.cli import app
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
-from consumer.worker import gaps as gap_tracking
+from consumer.worker.restores import gaps as gap_tracking
 from outbox import Job, record
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError

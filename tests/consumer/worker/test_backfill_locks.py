@@ -11,8 +11,9 @@ import pytest
 from consumer import Consumer, Order
 from consumer.ledger import Ledger
 from consumer.ledger.gaps import ExpiredRange, Gaps
-from consumer.worker import gaps as gap_tracking
+from consumer.worker.restores import gaps as gap_tracking
 from tests.support.backfill import BackfillHarness, handlers
+from tests.support.clocks import advance_clock
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restore import records
@@ -101,7 +102,7 @@ def test_new_events_are_applied_while_the_gap_is_locked(harness):
         holder.execute("SELECT FROM consumer_gaps FOR UPDATE")
         worker = harness.start_worker(handlers())
         harness.run_until(lambda: len(harness.applied()) == 4)
-        worker._subscription.gaps_timer.trigger()  # the next iteration tries to close the gap
+        advance_clock(worker, 1)  # the next iteration tries to close the gap
         ids += lost + harness.write(2)
         harness.run_until(lambda: len(harness.applied()) == 6)
         assert harness.gaps()
@@ -136,7 +137,7 @@ def test_new_jobs_run_while_a_failed_host_locks_the_missing_ones(harness):
         Ledger("ledger").processed.insert(holder, [uuid.UUID(lost[0])])
         worker = harness.start_worker(consumer)
         harness.run_until(lambda: harness.gaps()[0].sample and harness.redis.keys(f"{harness.prefix}*:backfill:ledger"))
-        worker._subscription.gaps_timer.trigger()
+        advance_clock(worker, 1)
         new = harness.write(1, topic=QUEUE)
         harness.run_until(lambda: harness.applied() == new)
         assert harness.gaps()

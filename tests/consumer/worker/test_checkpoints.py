@@ -26,7 +26,6 @@ def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
         raise psycopg.OperationalError("the connection is lost")
 
     scene.publish(1)
-    worker._checkpointer.timer.reset(600)  # otherwise the periodic check could lose its reply before the event is read
     with monkeypatch.context() as patch:
         patch.setattr(Checkpoints, "advance", lose_reply)
         with pytest.raises(DatabaseUnavailable):
@@ -113,9 +112,10 @@ def test_worker_stays_active_during_a_slow_handler(scene):
         seen.append(eventually(lambda: scene.writers() != before))
         note(event, session)
 
+    others = set(threading.enumerate())
     scene.apply(scene.worker(consumer=slow, takeover_seconds=0.06), 1)
     assert seen == [True]
-    eventually(lambda: "touch-checkpoints" not in {thread.name for thread in threading.enumerate()})
+    eventually(lambda: "renew-claims" not in {thread.name for thread in set(threading.enumerate()) - others})
 
 
 def test_checkpoints_ignore_the_default_isolation_level(scene):
@@ -145,10 +145,10 @@ def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own
     scene = scenes(server.url)
     rule = next(rule for rule in users(key_prefix=scene.outbox.prefix) if "outbox_consumer" in rule)
     scene.redis.execute_command(*rule.split(), ">secret", *denied)
-    worker = scene.worker(redis_url=server.url.replace("://", "://outbox_consumer:secret@"))
+    worker = scene.worker(redis_url=server.url.replace("://", "://outbox_consumer:secret@"), takeover_seconds=3)
     for _ in range(2):
         scene.apply(worker, 1)
-        check(worker)
+        check(worker, 3)  # the warning may be repeated after a minute
     assert bool(scene.writers()) != bool(denied)
     warnings = [each.action for each in caplog.records if each.levelname == "WARNING"]
     assert warnings.count("checkpoints_denied") == len(denied)

@@ -25,6 +25,7 @@ from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import MemoryTransport
+from tests.support.clocks import advance_clock
 from tests.support.failing_handlers import bad, errors, three
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, deliveries, entry, rename, wallet
@@ -248,7 +249,7 @@ def test_parked_and_locked_deliveries_do_not_become_suspects(database: Database,
         ledger.processed.insert(connection, [uuid.UUID(held[b"id"].decode())])
         for _ in range(6):
             eventually(lambda: worker.run_once()[LOCKED])
-    counts = [state.count for state in transport._group("ledger", TOPIC).pending.values()]
+    counts = [each.deliveries for each in transport.pending_entries("ledger", {TOPIC: 10})[TOPIC]]
     assert counts == [1]
     assert database.waiting == {"no_handler": 1}
 
@@ -270,15 +271,14 @@ def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Call
     transport = MemoryTransport()
     consumer = wallet()
     worker = start(consumer, transport, check_seconds=60, block_seconds=0.001)
-    poll_retries = worker._fetcher.retries.timer.trigger
     transport.add(TOPIC, entry("renamed at last", {"name": "new"}, version=1))
     assert worker.run_once() == {PARKED: 1}
     consumer.on("renamed at last", order=Order.LATEST)(rename)
     with frozen(database.url) as (ledger, connection):
         ledger.versions.lock(connection, [Entity(TOPIC, "renamed at last", "A")])
         database.let_go()
-        poll_retries()
+        advance_clock(worker, 60)
         eventually(lambda: worker.run_once() == {LOCKED: 1})
         assert [worker.run_once() for _ in range(10)] == [{}] * 10
-    poll_retries()
+    advance_clock(worker, 60)
     eventually(lambda: worker.run_once() == {APPLIED: 1})

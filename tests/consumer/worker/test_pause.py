@@ -17,7 +17,9 @@ from consumer import Consumer, Order, Reject, RetryLater
 from consumer.ledger.pauses import Pauses
 from consumer.processing.outcomes import APPLIED, DEAD, PARKED, Outcome
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker, groups, pause
+from consumer.worker import Worker
+from consumer.worker.pausing import operator
+from consumer.worker.running import serial
 from outbox import Event, Job, record
 from outbox.operations import overview
 from outbox.operations.problems import Thresholds, problems
@@ -51,7 +53,7 @@ class Deployment(ExitStack):
 
 @pytest.fixture
 def shop(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]:
-    monkeypatch.setattr(pause, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(operator, "POLL_SECONDS", 0.0)
     with Deployment(database_url=database_url, redis_url=redis_url, key_prefix=prefix) as deployment:
         yield deployment
 
@@ -71,7 +73,7 @@ def assert_idle(worker: Worker) -> None:
 
 @pytest.mark.parametrize("source", ["topics", "queues"])
 def test_fetched_deliveries_wait_uncounted(shop: Deployment, monkeypatch: pytest.MonkeyPatch, source: str) -> None:
-    monkeypatch.setattr(groups, "_LONG_GROUP_SECONDS", 0.0)
+    monkeypatch.setattr(serial, "_LONG_FETCH_SECONDS", 0.0)
     sources: Any = {source: ["orders"]}
     app, seen = Consumer("shop", **sources), []
 
@@ -125,7 +127,7 @@ def test_concurrent_worker(shop: Deployment) -> None:
 def test_key_order_holds_through_a_pause_and_failures(
     shop: Deployment, monkeypatch: pytest.MonkeyPatch, concurrency: int
 ) -> None:
-    monkeypatch.setattr(groups, "_LONG_GROUP_SECONDS", 0.0)
+    monkeypatch.setattr(serial, "_LONG_FETCH_SECONDS", 0.0)
     app, seen = Consumer("shop", topics=["orders"]), list[object]()
     app.on_dead(lambda event, failure, session: seen.append("dead"))
 
@@ -153,7 +155,7 @@ def test_key_order_holds_through_a_pause_and_failures(
 
 
 def test_leased_retries_are_released(shop: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(groups, "_LONG_GROUP_SECONDS", 0.0)
+    monkeypatch.setattr(serial, "_LONG_FETCH_SECONDS", 0.0)
     app = Consumer("shop", topics=["orders"])
     parking = shop.worker(app)
     parking.run_once()

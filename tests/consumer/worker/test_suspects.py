@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -13,7 +12,8 @@ from consumer import Envelope
 from consumer.processing.outcomes import Outcome
 from consumer.processing.runner import Runner
 from consumer.worker import Worker
-from outbox.transport import MemoryTransport
+from outbox.transport import Delivery, MemoryTransport
+from tests.support.clocks import advance_clock
 from tests.support.failing_handlers import bad
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, credit, entry, wallet
@@ -26,29 +26,31 @@ def start(start: Callable[..., Worker]) -> Callable[..., Worker]:
     return partial(start, claim_seconds=3600)
 
 
+def expire_claims(transport: MemoryTransport) -> None:
+    """Expire every claim, and keep its delivery count."""
+    for receipt, owner, count in transport.pending_entries("ledger", {TOPIC: 1000})[TOPIC]:
+        transport.hand_back("ledger", owner, [Delivery(TOPIC, receipt, {}, count + 1)])  # a release subtracts one
+
+
 def abandon_deliveries(transport: MemoryTransport, times: int) -> None:
     """Deliver every entry `times` times to a crashed worker, and expire the claims."""
     transport.open("ledger", [TOPIC])
     transport.read("ledger", "died", [TOPIC], 1000, 0)
     for _ in range(times - 1):
         transport.claim("ledger", "died", TOPIC, 0, 1000)
-    pending = transport._group("ledger", TOPIC).pending
-    for state in pending.values():
-        state.delivered_at = float("-inf")
+    expire_claims(transport)
 
 
 class SimulatedCrash(BaseException):
     """Simulates the death of the process."""
 
 
-def run_until_crash(transport: MemoryTransport, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+def run_until_crash(transport: MemoryTransport, worker: Worker) -> None:
     """Run until the simulated crash, then expire the worker's claims without releasing them."""
     with pytest.raises(SimulatedCrash):
         for _ in range(50):
             worker.run_once()
-    monkeypatch.setattr(worker, "_leave_groups", lambda: None)
-    for state in transport._group("ledger", TOPIC).pending.values():
-        state.delivered_at = float("-inf")
+    expire_claims(transport)
 
 
 def test_crashing_event_is_isolated_after_two_deliveries(
@@ -73,16 +75,16 @@ def test_crashing_event_is_isolated_after_two_deliveries(
     for kind in ("credited", "bad", "credited", "credited"):
         transport.add(TOPIC, entry(kind))
     for number in (1, 2):
-        run_until_crash(transport, start(consumer, transport), monkeypatch)
+        run_until_crash(transport, start(consumer, transport))
         assert (crashes, database.effects) == (list(range(1, number + 1)), 1)
     transport.add(TOPIC, entry())
-    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    run_until_crash(transport, start(consumer, transport))
     assert (crashes, database.effects) == ([1, 2, 3], 2)  # the new one and the one before it
-    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    run_until_crash(transport, start(consumer, transport))
     assert (crashes, database.effects) == ([1, 2, 3, 4], 4)
     assert transport.pending("ledger", TOPIC) == 1
     transport.add(TOPIC, entry())
-    run_until_crash(transport, start(consumer, transport), monkeypatch)
+    run_until_crash(transport, start(consumer, transport))
     assert database.effects == 5  # new events still precede the suspect
 
 
@@ -130,9 +132,7 @@ def test_suspects_yield_to_new_deliveries_without_starving(database: Database, s
     for _ in range(3):
         fresh()
     assert ran == ["new"] * 3
-    timer = worker._fetcher._reclaimer.suspects_timer
-    assert timer.due_at <= time.monotonic() + 3600 / 2
-    timer.trigger()
+    advance_clock(worker, 3600 / 2)
     eventually(fresh)
     assert ran[3:] == ["suspect", "new", "new", "suspect"]
 

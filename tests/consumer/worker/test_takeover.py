@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from consumer import Consumer
@@ -11,11 +13,13 @@ from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
 from consumer.operations.doctor import examine
+from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from outbox.errors import DatabaseUnavailable
 from outbox.operations import detailed_overview
 from outbox.operations.problems import problems
 from tests.support import cached_cli
+from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
 from tests.support.waiting import eventually
@@ -112,15 +116,29 @@ def test_outcomes_are_verified_if_the_server_changes_before_their_checkpoint(sce
 @pytest.mark.long
 def test_concurrent_outcomes_are_verified_if_the_server_changes_before_their_settlement(scene, monkeypatch):
     """The periodic check is the first to see the standby, while a finished event waits in the handler pool."""
-    worker = scene.worker(concurrency=2)
+    consumer, started = Consumer("ledger", topics=[TOPIC]), []
+
+    @consumer.on("credited")
+    def credit(event, session):
+        started.append(event.id)
+        note(event, session)
+
+    worker = scene.worker(consumer=consumer, concurrency=2)
     scene.apply(worker, 1)
     check(worker)
     backup = scene.production.backup()
     scene.publish(1)
+    is_finished, run_items = threading.Event(), Processor.run_items
+
+    def run_and_signal(*arguments):  # no server sees the end of the barrier that follows the commit
+        run_items(*arguments)
+        is_finished.set()
+
+    monkeypatch.setattr(Processor, "run_items", run_and_signal)
     with scene.production.db.transaction():
         scene.production.db.execute("LOCK TABLE effects")
-        eventually(lambda: (worker.run_once(), worker._held.running)[1])
-    eventually(lambda: worker._runner._pool.is_idle)
+        eventually(lambda: (worker.run_once(), len(started) == 2)[1])
+    eventually(is_finished.is_set)
     assert len(scene.production.effects()) == 2
     scene.production.restore(backup)
     monkeypatch.setattr("consumer.ledger.checkpoints._SERVER", "'standby'::text")
@@ -210,10 +228,9 @@ def test_failover_during_a_backfill_does_not_skip_its_page(scene):
     standby = scene.production.backup()
     scene.apply(worker, 0)
     scene.production.restore(standby)
-    worker._subscription.gaps_timer.trigger()
+    advance_clock(worker, TAKEOVER / 10)  # the poll of the gaps is due, but the check is not
     worker.run_once()
     check(worker)
-    worker._subscription.gaps_timer.trigger()
     scene.apply(worker, 0)
 
 
@@ -241,6 +258,5 @@ def test_status_fails_while_a_database_is_refused(scene):
     assert "database-copy" not in codes()
     check(active)
     refusal(refused)
-    active._fetcher.limits.timer.trigger()
     check(active)
     assert "database-copy" in codes()

@@ -23,6 +23,7 @@ from consumer.ledger.inspection import count_waiting_events, failure_summaries
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.pausing.limits import LIMITS_SECONDS
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
 from outbox.doctor import Finding
@@ -37,6 +38,7 @@ from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
 from tests.support import cached_cli
+from tests.support.clocks import advance_clock
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.probing import refusing_port
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -221,11 +223,10 @@ def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: Re
     assert levels(current(harness)) == {"group-behind": "warning"}
 
 
-def test_worker_reports_between_groups_of_one_read(
+def test_worker_reports_between_fetches_of_one_read(
     harness: RelayHarness, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.pausing.status_report._REPORT_SECONDS", 0)
-    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per group
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per fetch
     consumer = Consumer("wallet", topics=[TOPIC])
 
     @consumer.on("credited", raw=True)
@@ -236,6 +237,7 @@ def test_worker_reports_between_groups_of_one_read(
     harness.write(5)
     drain(harness.relay())
     worker = start_worker(consumer)
+    advance_clock(worker, LIMITS_SECONDS)
     assert worker.run_once().total() == 1
     report = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").partition(b" ")[2]
     assert [(each["cause"], each["count"]) for each in json.loads(report)["failures"]] == [("TimeoutError", 1)]

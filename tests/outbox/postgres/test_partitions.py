@@ -17,6 +17,7 @@ from consumer.ledger import Ledger
 from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.maintenance import INTERVAL_SECONDS
 from outbox import doctor
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema
@@ -24,6 +25,7 @@ from outbox.postgres.partitioned_table import Partition, PartitionedTable
 from outbox.postgres.partitions import Partitions
 from outbox.store import Store
 from tests.support.catalog import existing_partitions
+from tests.support.clocks import advance_clock
 from tests.support.partitions import age, relay
 from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
@@ -59,7 +61,7 @@ def consume(harness: RelayHarness, rounds: int = 2) -> None:
     given = {"database_url": harness.database_url, "redis_url": harness.redis_url, "key_prefix": harness.prefix}
     worker = Worker(ledger, ConsumerSettings(**given, block_seconds=0.01))  # type: ignore[arg-type]
     for _ in range(rounds):
-        worker._maintenance._partitions_timer.due_at = 0.0
+        advance_clock(worker, INTERVAL_SECONDS)
         worker.run_once()
     worker.close()
 
