@@ -37,7 +37,7 @@ def start(database_url: str) -> Iterator[Callable[..., Worker]]:
     with ExitStack() as stack:
 
         def make(consumer: Consumer, transport: MemoryTransport, **options: Any) -> Worker:
-            parts = {name: options.pop(name) for name in ("engine", "observer", "wills") if name in options}
+            parts = {name: options.pop(name) for name in ("engine", "observer", "crash_records") if name in options}
             settings: dict[str, Any] = {"database_url": database_url, "redis_url": "redis://unused"}
             settings |= {"claim_seconds": 0.05, "check_seconds": 0.02, "block_seconds": 0.02} | options
             worker = Worker(consumer, ConsumerSettings(**settings), transport=transport, **parts)

@@ -52,7 +52,7 @@ class StreamHarness:
         return relay
 
     def worker(self, consumer: Consumer, **options: Any) -> Worker:
-        parts = {name: options.pop(name) for name in ("observer", "transport") if name in options}
+        parts = {name: options.pop(name) for name in ("observer", "transport", "crash_records") if name in options}
         short = {"claim_seconds": 0.05, "check_seconds": 0.02, "block_seconds": 0.02}
         worker = Worker(consumer, ConsumerSettings(**self.addresses, **(short | options)), **parts)
         self._stack.callback(worker.close)

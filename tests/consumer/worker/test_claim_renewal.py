@@ -1,160 +1,203 @@
 """The claim renewal thread: lifetime, error handling and logging."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from consumer.worker.claims import Claims, PendingScanner
+from consumer import Consumer
 from outbox.errors import TransportUnavailable
-from outbox.transport import Claim, Delivery, MemoryTransport
+from outbox.transport import Claim, MemoryTransport
+from tests.support.clocks import advance_clock, clock_ahead
 from tests.support.waiting import eventually
+from tests.support.wallet import TOPIC, entry
 
-GROUP, NAME = "ledger", "me"
+GROUP, NAME, THREAD = "ledger", "me", "renew-claims"
 
 
 class FlakyTransport(MemoryTransport):
-    """Counts renewals, and fails them on demand."""
+    """Records the receipts of each renewal, and fails it on demand."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
-        self.failure: Exception | None = None
-        self.requests = 0
+        self.failure, self.requests = None, []
 
-    def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        self.requests += 1
+    def renew(self, group, consumer, deliveries):
+        self.requests.append([delivery.receipt for delivery in deliveries])
         if self.failure:
             raise self.failure
         return super().renew(group, consumer, deliveries)
 
 
-class ClaimHolder:
-    """Holds three deliveries and renews their claims every 10 ms."""
+class BusyWorker:
+    """A worker whose handler runs until the test lets it finish."""
 
-    def __init__(self) -> None:
-        self.transport = FlakyTransport()
+    def __init__(self, start, executor):
+        self._start, self._executor = start, executor
+        self._entered, self.may_finish = threading.Event(), threading.Event()
+        self.transport, self.worker = FlakyTransport(), None
+        self._other_threads = set(threading.enumerate())
+
+    def _handle(self, event, session):
+        self._entered.set()
+        self.may_finish.wait()
+
+    def begin(self, **settings):
+        """Fetch three new deliveries, and return them once the handler runs."""
+        if self.worker is None:
+            consumer = Consumer(GROUP, topics=[TOPIC])
+            consumer.on("credited")(self._handle)
+            self.worker = self._start(consumer, self.transport, process_name=NAME, **settings)
+        self._entered.clear()
+        self.may_finish.clear()
         for _ in range(3):
-            self.transport.add("a", {b"data": b""})
-        self.transport.open(GROUP, ["a"])
-        self.held = self.transport.read(GROUP, NAME, ["a"], 10, 0)
-        self.claims = Claims(self.transport, GROUP, NAME, 0.03, lambda: self.held)
+            self.transport.add(TOPIC, entry())
+        self._iteration = self._executor.submit(self.worker.run_once)
+        eventually(self._entered.is_set)
+        return self.transport.left(GROUP, NAME, TOPIC, 10)
 
-    def renewed(self) -> bool:
-        """Wait for a complete renewal attempt that starts after this call."""
-        before = self.transport.requests
-        eventually(lambda: self.transport.requests > before + 1)
-        return True
+    def finish(self):
+        self.may_finish.set()
+        return self._iteration.result(60)
+
+    def next_renewal(self):
+        """Wait for a complete renewal attempt that starts after this call, and return its receipts."""
+        before = len(self.transport.requests)
+        eventually(lambda: len(self.transport.requests) > before + 2)
+        return self.transport.requests[before + 1]
+
+    def threads(self):
+        return [thread for thread in set(threading.enumerate()) - self._other_threads if thread.name == THREAD]
 
 
 @pytest.fixture
-def holder() -> Iterator[ClaimHolder]:
-    holder = ClaimHolder()
-    yield holder
-    holder.claims.close()
+def busy(start):
+    with ThreadPoolExecutor(1) as executor:
+        created = BusyWorker(start, executor)
+        yield created
+        created.may_finish.set()
 
 
-def threads() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == "renew-claims"]
+@pytest.fixture
+def one_per_fetch(monkeypatch):
+    """One delivery runs, and the others wait for a later iteration."""
+    monkeypatch.setattr("consumer.worker.batch_size.FETCH_BYTES", 0)
 
 
-def test_renewal_thread_runs_only_while_deliveries_are_held(holder: ClaimHolder) -> None:
-    others = set(threads())  # those of earlier tests exit only at their next renewal
+def logged_losses(caplog):
+    return [record.lost for record in caplog.records if getattr(record, "action", None) == "claim_lost"]
+
+
+def test_renewal_thread_runs_only_while_deliveries_are_owned(busy):
     for _ in range(3):
-        holder.claims.keep()
-        holder.claims.keep()
-        assert holder.renewed()
-        (thread,) = set(threads()) - others
+        owned = busy.begin()
+        assert busy.next_renewal() == [delivery.receipt for delivery in owned]
+        (thread,) = busy.threads()
         assert thread.daemon
-        held, holder.held = holder.held, []
-        eventually(lambda: set(threads()) <= others)
-        assert holder.claims._renewal._thread is None, "`keep` must start a new thread even while the old one exits"
-        holder.held = held
-    holder.claims.keep()
-    holder.claims.close()
-    eventually(lambda: set(threads()) <= others)
+        assert busy.finish() == {"applied": 3}
+        eventually(lambda: not busy.threads())
 
 
-def test_claim_outlasts_one_missed_renewal() -> None:
-    assert 2 * Claims(MemoryTransport(), GROUP, NAME, 60, list)._interval_seconds < 60
+def test_later_iterations_share_the_renewal_thread(busy, one_per_fetch):
+    busy.begin()
+    busy.finish()
+    threads = busy.threads()
+    assert busy.worker.run_once() == {"applied": 1}
+    assert busy.threads() == threads
+    assert busy.next_renewal() == ["3"]
 
 
-def test_renewal_resumes_after_an_outage(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
-    holder.claims.keep()
-    holder.transport.failure = TransportUnavailable("unavailable", "ConnectionError")
-    assert holder.renewed()
-    holder.transport.failure = RuntimeError("unexpected")
-    assert holder.renewed()
-    holder.transport.hand_back(GROUP, NAME, holder.held)  # expires the claims
-    holder.transport.failure = None
-    assert holder.renewed()
-    assert holder.transport.claim(GROUP, "other", "a", 3600, 10).deliveries == []
-    assert "claim_lost" not in [getattr(record, "action", None) for record in caplog.records]
+def test_claim_outlasts_one_missed_renewal(busy):
+    with clock_ahead(0.45 * 3600, THREAD):  # two such periods are shorter than the claim
+        busy.begin(claim_seconds=3600)
+        eventually(lambda: busy.transport.requests)
 
 
-def test_lost_claims_are_logged_once_and_not_retaken(holder: ClaimHolder, caplog: pytest.LogCaptureFixture) -> None:
-    def logged_losses() -> list[int]:
-        return [record.__dict__["lost"] for record in caplog.records if record.__dict__.get("action") == "claim_lost"]
-
-    caplog.set_level(logging.WARNING)
-    holder.transport.ack(GROUP, holder.held[2:])
-    holder.held = holder.held[:2]  # an acknowledged delivery is not a lost claim
-    holder.transport.claim(GROUP, "other", "a", 0, 1)
-    holder.claims.keep()
-    eventually(logged_losses)
-    assert holder.renewed()
-    assert logged_losses() == [1]
-    assert [d.receipt for d in holder.transport.renew(GROUP, "other", holder.held)] == [holder.held[0].receipt]
-    holder.transport.claim(GROUP, "other", "a", 0, 10)
-    eventually(lambda: logged_losses() == [1, 1])
-    holder.transport.claim(GROUP, NAME, "a", 0, 1)  # regain one claim
-    assert holder.renewed()
-    holder.transport.claim(GROUP, "other", "a", 0, 1)
-    eventually(lambda: logged_losses() == [1, 1, 1])
+def test_renewal_resumes_after_an_outage(busy, caplog):
+    owned = busy.begin()
+    busy.transport.failure = TransportUnavailable("unavailable", "ConnectionError")
+    busy.next_renewal()
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+    busy.transport.failure = RuntimeError("unexpected")
+    busy.next_renewal()
+    assert {record.action for record in caplog.records if record.levelno == logging.ERROR} == {"not_renewed"}
+    busy.transport.hand_back(GROUP, NAME, owned)  # expires the claims
+    busy.transport.failure = None
+    busy.next_renewal()
+    assert busy.transport.claim(GROUP, "other", TOPIC, 3600, 10).deliveries == []
+    assert logged_losses(caplog) == []
 
 
-def test_released_deliveries_are_not_renewed(holder: ClaimHolder) -> None:
-    holder.claims.keep()
-    assert holder.renewed()
-    deliveries, holder.held = holder.held, holder.held[:1]
-    holder.claims.release(deliveries[1:])
-    assert holder.renewed()
-    assert holder.transport.claim(GROUP, "other", "a", 3600, 10).deliveries != []
-    assert holder.transport.renew(GROUP, NAME, deliveries) == deliveries[:1]
+def test_lost_claims_are_logged_once_and_not_retaken(busy, caplog):
+    owned, transport = busy.begin(), busy.transport
+    transport.claim(GROUP, "other", TOPIC, 0, 1)
+    busy.next_renewal()
+    assert logged_losses(caplog) == [1]
+    assert [delivery.receipt for delivery in transport.left(GROUP, "other", TOPIC, 10)] == [owned[0].receipt]
+    transport.claim(GROUP, "other", TOPIC, 0, 10)
+    eventually(lambda: logged_losses(caplog) == [1, 2])
+    transport.claim(GROUP, NAME, TOPIC, 0, 1)  # regain one claim
+    busy.next_renewal()
+    transport.claim(GROUP, "other", TOPIC, 0, 1)
+    eventually(lambda: logged_losses(caplog) == [1, 2, 1])
 
 
-def test_forked_child_has_no_renewal_thread(holder: ClaimHolder) -> None:
-    holder.claims.keep()
-    assert holder.renewed()
+def test_delivery_acknowledged_during_a_renewal_is_no_lost_claim(busy, caplog, monkeypatch):
+    def finish_first(*_):
+        finished.append(busy.finish())
+        return []
+
+    finished = []
+    busy.begin()
+    monkeypatch.setattr(busy.transport, "renew", finish_first)
+    eventually(lambda: not busy.threads())
+    assert (finished, logged_losses(caplog)) == ([{"applied": 3}], [])
+
+
+def test_released_deliveries_are_not_renewed(busy, one_per_fetch):
+    busy.begin()
+    assert busy.next_renewal() == ["1", "2", "3"]
+    busy.worker.stop()
+    busy.worker.hand_back_unstarted()
+    assert busy.next_renewal() == ["1"]
+    assert [each.receipt for each in busy.transport.claim(GROUP, "other", TOPIC, 3600, 10).deliveries] == ["2", "3"]
+
+
+def test_forked_child_has_no_renewal_thread(busy):
+    busy.begin()
+    busy.next_renewal()
     child = os.fork()
     if not child:
-        os._exit(0 if threads() == [] else 1)
+        os._exit(0 if busy.threads() == [] else 1)
     assert os.waitpid(child, 0)[1] == 0
-    assert holder.renewed()
+    assert busy.next_renewal()
 
 
-def test_close_stops_renewal(holder: ClaimHolder) -> None:
-    holder.claims.close()
-    holder.claims._renew()
-    assert holder.transport.requests == 0
+def test_close_stops_renewal(busy, one_per_fetch):
+    busy.begin(claim_seconds=3600, takeover_seconds=3600)
+    busy.finish()
+    assert busy.threads()
+    busy.worker.close()
+    eventually(lambda: not busy.threads())
+    assert busy.transport.requests == []
 
 
-def test_long_pending_list_is_scanned_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_pending_list_is_scanned_in_pages(start, monkeypatch):
     """Each stream has its own cursor, and a finished stream waits for the next scan."""
-    transport, requests = MemoryTransport(), []
-    cursors = iter(["5-0", None, None, None, None])
+    transport, requests, cursors = MemoryTransport(), [], ["5-0"]
 
-    def claim(
-        group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
-    ) -> Claim:
-        requests.append((stream, cursor))
-        return Claim([], [], next(cursors))
+    def claim(group, consumer, stream, idle_seconds, count, cursor=None):
+        if stream in ("a", "b"):  # not their replay streams
+            requests.append((stream, cursor))
+        return Claim([], [], cursors.pop() if cursors else None)
 
     monkeypatch.setattr(transport, "claim", claim)
-    scanner = PendingScanner(transport, GROUP, NAME, 60)
-    has_more = [scanner.claim(["a", "b"], 10)[2] for _ in range(3)]
-    assert has_more == [True, False, False]
-    assert requests == [("a", None), ("b", None), ("a", "5-0"), ("a", None), ("b", None)]
+    worker = start(Consumer(GROUP, topics=["a", "b"]), transport, claim_seconds=60, check_seconds=60)
+    for _ in range(4):
+        worker.run_once()
+    assert requests == [("a", None), ("b", None), ("a", "5-0")]
+    advance_clock(worker, 60)
+    worker.run_once()
+    assert requests[3:] == [("a", None), ("b", None)]

@@ -2,55 +2,73 @@
 
 from __future__ import annotations
 
+import itertools
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import psycopg
 import pytest
 
 from consumer import Consumer, Retry
+from consumer.ledger.pauses import Pauses
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from consumer.worker.crashes.recovery import RecoveredDeliveries, recover
 from consumer.worker.crashes.shared_state import CrashRecord
+from consumer.worker.pausing.operator import POLL_SECONDS
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import connections
 from outbox.transport import Delivery, MemoryTransport
+from tests.support.clocks import advance_clock
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"
 
 
 class CrashScenario:
-    """A stream whose entries are all pending for the crashed worker ``dead``."""
+    """A stream with three entries, all pending for the crashed worker ``dead``.
 
-    def __init__(self, url: str, number: int) -> None:
+    The consumer is paused, so that a replacement worker recovers deliveries without running them until `resume`.
+    """
+
+    def __init__(self, url, start):
+        self._start, self._names = start, (f"replacement-{n}" for n in itertools.count(1))
         self.connection = psycopg.connect(url, autocommit=True)
-        self.connection.execute("CREATE TABLE effects (event_id uuid)")
-        consumer = Consumer("ledger", topics=[TOPIC], retry=Retry(first_seconds=0.001, longest_seconds=0.001))
-
-        @consumer.on("credited", raw=True)
-        def credit(event: Any, connection: Any) -> None:
-            connection.execute("INSERT INTO effects VALUES (%s)", (event.id,))
-
+        self.consumer = Consumer("ledger", topics=[TOPIC], retry=Retry(first_seconds=0.001, longest_seconds=0.001))
+        self._calls = []
+        self.consumer.on("credited", raw=True)(lambda event, connection: self._calls.append(event))
         self.engine = connections.engine(url, "scenario")
-        self.processor = Processor(consumer, self.engine, lock_wait_seconds=0.1)
+        self.processor = Processor(self.consumer, self.engine)  # acts as the crashed worker
         self.transport = MemoryTransport()
         self.transport.open("ledger", [TOPIC])
-        for _ in range(number):
-            self.transport.add(TOPIC, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
+        for n in range(3):
+            self.transport.add(TOPIC, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"%d" % n})
         self.deliveries = self.transport.read("ledger", "dead", [TOPIC], 100, 0)
+        Pauses("ledger").begin(self.connection)
 
-    def acknowledge(self, items) -> None:
-        self.transport.ack("ledger", [item.delivery for item in items])
+    def recover(self, record):
+        """Return a new worker after its first iteration."""
+        settings = {"process_name": next(self._names), "claim_seconds": 600}
+        worker = self._start(self.consumer, self.transport, crash_records=[record], **settings)
+        assert worker.run_once() == {}
+        return worker
 
-    def recover(self, record: CrashRecord) -> RecoveredDeliveries:
-        recovered = RecoveredDeliveries()
-        recover(record, self.processor, self.transport, "ledger", "replacement", [TOPIC], recovered, self.acknowledge)
-        return recovered
+    def resume(self, worker):
+        """Run until nothing is pending. Return each fetch as a dictionary of entry index to delivery count."""
+        Pauses("ledger").end(self.connection)
+        advance_clock(worker, POLL_SECONDS)
+        fetches = []
+
+        def is_done():
+            self._calls.clear()
+            if worker.run_once():
+                fetches.append({event.payload: event.delivery_count for event in self._calls})
+            return not self.owners()
+
+        eventually(is_done)
+        return fetches
 
     def crash_record(self, *deliveries: Delivery, **others: Any) -> CrashRecord:
         return CrashRecord(
@@ -60,69 +78,67 @@ class CrashScenario:
     def rows(self) -> list[tuple[str, int, int]]:
         return self.connection.execute("SELECT reason, starts, tries FROM message_failures").fetchall()
 
-    def pending(self) -> int:
-        return self.transport.pending("ledger", TOPIC)
+    def owners(self):
+        """Return the owner and the stored delivery count of each pending entry, by its index."""
+        entries = self.transport.pending_entries("ledger", {TOPIC: 9})[TOPIC]
+        return {int(receipt) - 1: (owner, count) for receipt, owner, count in entries}
 
 
 @pytest.fixture
-def scenario(database_url: str) -> Iterator[CrashScenario]:
-    found = CrashScenario(database_url, 3)
+def scenario(database_url, start, monkeypatch):
+    monkeypatch.setattr("consumer.worker.connections._LOCK_WAIT_SECONDS", 0.1)
+    found = CrashScenario(database_url, start)
     yield found
     found.connection.close()
     found.engine.dispose()
 
 
-def test_crash_counts_only_against_the_running_delivery(scenario: CrashScenario) -> None:
-    recovered = scenario.recover(scenario.crash_record(scenario.deliveries[1]))
-    assert (recovered.unaffected, recovered.suspects, recovered.recorded) == (
-        [scenario.deliveries[0], scenario.deliveries[2]],
-        [],
-        1,
-    )
-    assert scenario.rows() == [("failed", 1, 1)]
-    assert scenario.pending() == 2
-    assert scenario.recover(scenario.crash_record(scenario.deliveries[1])) == RecoveredDeliveries(), (
-        "recovery is idempotent"
-    )
-    assert scenario.rows() == [("failed", 1, 1)]
+def test_crash_counts_only_against_the_running_delivery(scenario):
+    record = scenario.crash_record(scenario.deliveries[1])
+    expected = [("failed", 1, 1)], {0: ("replacement-1", 1), 2: ("replacement-1", 1)}
+    worker = scenario.recover(record)
+    assert (scenario.rows(), scenario.owners()) == expected
+    scenario.recover(record)
+    assert (scenario.rows(), scenario.owners()) == expected, "recovery is idempotent"
+    assert scenario.resume(worker) == [{0: 1, 2: 1}]
 
 
-def test_delivery_committed_before_a_crash_is_only_acknowledged(scenario: CrashScenario) -> None:
+def test_delivery_committed_before_a_crash_is_only_acknowledged(scenario):
     first = scenario.deliveries[0]
     assert scenario.processor.process([first]) == [Outcome.APPLIED]
-    recovered = scenario.recover(scenario.crash_record(first))
-    assert (scenario.rows(), scenario.pending(), recovered.unaffected) == ([], 2, scenario.deliveries[1:])
+    worker = scenario.recover(scenario.crash_record(first))
+    assert (scenario.rows(), list(scenario.owners())) == ([], [1, 2])
+    assert scenario.resume(worker) == [{1: 1, 2: 1}]
 
 
-def test_recovery_skips_deliveries_reclaimed_by_other_workers(scenario: CrashScenario) -> None:
+def test_recovery_skips_deliveries_reclaimed_by_other_workers(scenario):
     (taken,) = scenario.transport.claim("ledger", "quick", TOPIC, 0, 1).deliveries
-    recovered = scenario.recover(scenario.crash_record(taken))
-    assert (recovered.recorded, scenario.rows(), recovered.unaffected) == (0, [], scenario.deliveries[1:])
-    assert scenario.transport.left("ledger", "quick", TOPIC, 9) == [taken]
+    scenario.recover(scenario.crash_record(taken))
+    assert scenario.rows() == []
+    assert scenario.owners() == {0: ("quick", 2), 1: ("replacement-1", 1), 2: ("replacement-1", 1)}
 
 
-def test_recovery_is_deferred_while_a_row_is_locked(scenario: CrashScenario) -> None:
+def test_recovery_is_repeated_while_a_row_is_locked(scenario):
     """The lock may belong to the crashed worker's lingering session, or to a worker that reclaimed the delivery."""
     first = scenario.deliveries[0]
     with psycopg.connect(scenario.connection.info.dsn) as other:
         other.execute(
             "INSERT INTO processed_messages (consumer, event_id) VALUES ('ledger', %s)", (first.fields[b"id"].decode(),)
         )
-        recovered = scenario.recover(scenario.crash_record(first))
-        assert (recovered.held, scenario.rows(), len(recovered.unaffected)) == (1, [], 2)
-        assert scenario.transport.left("ledger", "dead", TOPIC, 9) == [first]
+        worker = scenario.recover(scenario.crash_record(first))
+        assert scenario.rows() == []
+        assert scenario.owners() == {0: ("dead", 1), 1: ("replacement-1", 1), 2: ("replacement-1", 1)}
         other.rollback()
-    assert scenario.recover(scenario.crash_record(first)).recorded == 1
-    assert (scenario.rows(), scenario.pending()) == ([("failed", 1, 1)], 2)
+    advance_clock(worker, 1)
+    worker.run_once()
+    assert (scenario.rows(), list(scenario.owners())) == ([("failed", 1, 1)], [1, 2])
 
 
-def test_crash_in_a_batch_makes_all_its_deliveries_suspects(scenario: CrashScenario) -> None:
-    recovered = scenario.recover(scenario.crash_record(*scenario.deliveries[:2]))
-    assert [(d.receipt, d.count) for d in recovered.suspects] == [(d.receipt, 2) for d in scenario.deliveries[:2]]
-    assert (recovered.unaffected, recovered.recorded, scenario.rows()) == (scenario.deliveries[2:], 0, [])
-    assert [d.count for d in scenario.transport.left("ledger", "replacement", TOPIC, 9)] == [1, 1, 1], (
-        "counted when they are run"
-    )
+def test_crash_in_a_batch_makes_all_its_deliveries_suspects(scenario):
+    worker = scenario.recover(scenario.crash_record(*scenario.deliveries[:2]))
+    assert scenario.rows() == []
+    assert list(scenario.owners().values()) == [("replacement-1", 1)] * 3, "counted when they are run"
+    assert scenario.resume(worker) == [{2: 1}, {0: 2}, {1: 2}]
 
 
 def test_deliveries_recovered_before_an_error_are_processed(database_url: str, start: Callable[..., Worker]) -> None:
@@ -144,20 +160,20 @@ def test_deliveries_recovered_before_an_error_are_processed(database_url: str, s
     for topic in ("first", "second"):
         transport.add(topic, {b"id": str(uuid7()).encode(), b"type": b"credited", b"data": b"{}"})
         assert len(transport.read("ledger", "dead", [topic], 9, 0)) == 1
-    worker = start(consumer, transport, claim_seconds=600, wills=[CrashRecord("dead", explained=True)])
+    worker = start(consumer, transport, claim_seconds=600, crash_records=[CrashRecord("dead", explained=True)])
     with pytest.raises(TransportUnavailable):
         worker.run_once()
     eventually(lambda: worker.run_once() is not None and sorted(done) == ["first", "second"])
     assert transport.pending("ledger", "first") == transport.pending("ledger", "second") == 0
 
 
-def test_unexplained_crash_increments_every_delivery_count(scenario: CrashScenario) -> None:
-    recovered = scenario.recover(CrashRecord("dead"))
-    assert ([d.count for d in recovered.unaffected], recovered.suspects) == ([2, 2, 2], [])
-    recovered = RecoveredDeliveries()
-    crash = CrashRecord("replacement")
-    recover(crash, scenario.processor, scenario.transport, "ledger", "next", [TOPIC], recovered, scenario.acknowledge)
-    assert (recovered.unaffected, [d.count for d in recovered.suspects]) == ([], [3, 3, 3])
+def test_unexplained_crash_increments_every_delivery_count(scenario):
+    assert scenario.resume(scenario.recover(CrashRecord("dead"))) == [{0: 2, 1: 2, 2: 2}]
+
+
+def test_second_unexplained_crash_makes_every_delivery_a_suspect(scenario):
+    scenario.recover(CrashRecord("dead"))
+    assert scenario.resume(scenario.recover(CrashRecord("replacement-1"))) == [{0: 3}, {1: 3}, {2: 3}]
 
 
 def leased(scenario: CrashScenario) -> tuple[Any, list[int]]:
@@ -173,20 +189,22 @@ def leased(scenario: CrashScenario) -> tuple[Any, list[int]]:
 def test_crash_counts_against_the_running_retry_and_releases_the_rest(scenario: CrashScenario) -> None:
     token, ids = leased(scenario)
     record = CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True)
-    assert scenario.recover(record).recorded == 1
-    assert scenario.recover(record).recorded == 0, "recovery is idempotent"
+    scenario.recover(record)
     found = scenario.connection.execute(
         "SELECT id, starts, lease IS NULL, next_attempt_at <= clock_timestamp() + interval '1 s' "
         "FROM message_failures ORDER BY id"
     ).fetchall()
     assert found == [(ids[0], 1, True, True), (ids[1], 0, True, True), (ids[2], 0, True, True)]
+    stored = scenario.connection.execute("SELECT * FROM message_failures ORDER BY id").fetchall()
+    scenario.recover(record)
+    assert scenario.connection.execute("SELECT * FROM message_failures ORDER BY id").fetchall() == stored, "idempotent"
 
 
 def test_recovery_skips_retries_finished_or_leased_by_other_workers(scenario: CrashScenario) -> None:
     token, ids = leased(scenario)
     scenario.connection.execute("DELETE FROM message_failures WHERE id = %s", (ids[0],))
     scenario.connection.execute("UPDATE message_failures SET lease = %s WHERE id = %s", (uuid.uuid4(), ids[1]))
-    assert scenario.recover(CrashRecord("dead", token, rows=frozenset(ids[:2]), explained=True)).recorded == 0
+    scenario.recover(CrashRecord("dead", token, rows=frozenset(ids[:2]), explained=True))
     found = scenario.connection.execute("SELECT id, starts FROM message_failures ORDER BY id").fetchall()
     assert found == [(ids[1], 1), (ids[2], 0)]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -9,7 +11,6 @@ from typing import Any
 import psycopg
 import pytest
 import redis
-from consumer.worker.claims import PendingScanner
 
 from consumer import Consumer
 from consumer.ledger import Ledger
@@ -22,6 +23,7 @@ from outbox.envelope import uuid7
 from outbox.transport import Delivery, Router, streams_of
 from outbox.transport.memory import MemoryTransport
 from outbox.transport.types import READ_BYTES, bytes_of
+from tests.support.waiting import eventually
 
 LARGE = b'"%b"' % (b"x" * 1_000_000)
 LIMIT = READ_BYTES + 17 * len(LARGE)
@@ -40,7 +42,7 @@ def client(redis_url: str, prefix: str) -> Iterator[redis.Redis]:
 
 @pytest.mark.parametrize("number", [pytest.param(1, marks=pytest.mark.extended), 4])
 @pytest.mark.parametrize("kind", ["stream", "queue"])
-def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind: str, number: int) -> None:
+def test_reads_and_claims(client, redis_url, prefix, start, kind, number):
     streams = [f"queue/q{n}" if kind == "queue" else f"t{n}" for n in range(number)]
     with closing(Router.from_url(redis_url, prefix=prefix, timeout_seconds=60)) as router:
         router.open("group", streams)
@@ -60,14 +62,29 @@ def test_reads_and_claims(client: redis.Redis, redis_url: str, prefix: str, kind
             for delivery in found:
                 received[delivery.stream].append(delivery.fields[b"id"])
         assert received == sent
-        scanner, claimed = PendingScanner(router, "group", "live", 0), set[bytes]()
-        for _ in range(10):
-            found, missing, more = scanner.claim(streams, 2000)
-            assert (bytes_of(found) <= LIMIT, missing) == (True, 0)
-            claimed |= {delivery.fields[b"id"] for delivery in found}
-            if not more:
-                break
-        assert (len(claimed), more) == (136, False)
+        names = [stream.removeprefix("queue/") for stream in streams]
+        consumer = Consumer("group", **{"queues" if kind == "queue" else "topics": names})
+        consumer.ignore("e")
+        claim, claimed = router.claim, list[Delivery]()
+
+        def claim_all(group, name, stream, _idle_seconds, _count, cursor):
+            """Claim at once, and as many as if the worker had seen only small events."""
+            found = claim(group, name, stream, 0, 2000, cursor)
+            assert found.missing == []
+            claimed.extend(found.deliveries)
+            return found
+
+        def run_once():
+            before = len(claimed)
+            done.update(worker.run_once())
+            assert bytes_of(claimed[before:]) <= LIMIT
+            return done.total() >= 136
+
+        router.claim = claim_all
+        worker, done = start(consumer, router, claim_seconds=600), Counter()
+        eventually(run_once)
+        worker.close()
+        assert len({delivery.fields[b"id"] for delivery in claimed}) == len(claimed) == 136
 
 
 @pytest.mark.long
@@ -84,7 +101,8 @@ def test_worker_reads_in_pages(database_url: str, redis_url: str, count: int) ->
             applied = 0
             while done := worker.run_once().total():
                 applied += done
-                assert done + len(worker._held.all()) <= most
+                eventually(lambda: "read-ahead" not in {thread.name for thread in threading.enumerate()})
+                assert done + sum(transport.pending("group", lane) for lane in lanes) <= most
             assert applied == events
     assert max(batches) <= FETCH_BYTES
 

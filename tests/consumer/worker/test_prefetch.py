@@ -6,7 +6,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -44,9 +46,7 @@ def run_until_prefetched(worker: Worker, transport: MemoryTransport) -> None:
     """Run until the remaining events are prefetched but not started, regardless of machine speed."""
     found = Counter[Outcome]()
     for _ in range(3):
-        worker._sizer.timed_size = EVENTS
         found += worker.run_once()
-    worker._sizer.timed_size = EVENTS
     assert found == {APPLIED: FIRST}
     eventually(lambda: transport.pending("ledger", TOPIC) == EVENTS - FIRST)
 
@@ -57,7 +57,6 @@ def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
     transport = filled(MemoryTransport())
     killed = start(batch_consumer(), transport, claim_seconds=60)
     run_until_prefetched(killed, transport)
-    killed._held.stop_renewal()
     other = start(batch_consumer(), transport, claim_seconds=0.05)
     assert drain(other, transport, deliveries=EVENTS - FIRST) == {APPLIED: EVENTS - FIRST}
     assert killed.run_once() == {Outcome.DUPLICATE: EVENTS - FIRST}  # it was only frozen
@@ -105,8 +104,8 @@ class ConcurrentReleaseTransport(MemoryTransport):
 
 def test_close_waits_for_a_concurrent_release(database: Database, start: Callable[..., Worker]) -> None:
     transport = ConcurrentReleaseTransport()
-    worker = start(batch_consumer(), filled(transport, 1))
-    worker.run_once()
+    worker = start(batch_consumer(), filled(transport), claim_seconds=60)
+    run_until_prefetched(worker, transport)
     transport.worker = worker
     worker.stop()
     transport.early.start()
@@ -120,11 +119,12 @@ def test_close_waits_for_a_concurrent_release(database: Database, start: Callabl
 
 def test_prefetched_deliveries_are_renewed(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
-    worker = start(batch_consumer(), transport, claim_seconds=0.3)
+    worker = start(batch_consumer(), transport, claim_seconds=0.3, process_name="me")
     run_until_prefetched(worker, transport)
-    before = {number: p.delivered_at for number, p in transport._group("ledger", TOPIC).pending.items()}
-    eventually(lambda: all(p.delivered_at > before[n] for n, p in transport._group("ledger", TOPIC).pending.items()))
-    assert len(before) == EVENTS - FIRST
+    prefetched = transport.left("ledger", "me", TOPIC, EVENTS)
+    assert len(prefetched) == EVENTS - FIRST
+    with mock.patch.object(transport, "renew", wraps=transport.renew) as renew:
+        eventually(lambda: mock.call("ledger", "me", prefetched) in renew.call_args_list)
 
 
 def test_worker_reads_on_demand_if_no_thread_can_start(
@@ -191,14 +191,19 @@ def test_prefetched_event_is_stale_after_a_newer_version(database: Database, sta
     assert worker.run_once() == {APPLIED: EVENTS - FIRST - 1, STALE: 1}
 
 
-def test_slow_handlers_reduce_the_group_and_read_sizes(database: Database, start: Callable[..., Worker]) -> None:
+def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypatch):
+    consumer, calls = Consumer("ledger", topics=[TOPIC]), []
+    consumer.on("credited", raw=True)(lambda event, connection: calls.append(event.id))
+    # After the first fetch, each call takes 1/16 s, so that eight fit in a fetch.
+    clock = SimpleNamespace(monotonic=lambda: max(0, len(calls) - 16) / 16)
+    monkeypatch.setattr("consumer.processing.runner.time", clock)
+    monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.5)
     transport = filled(MemoryTransport())
-    worker = start(batch_consumer(), transport, claim_seconds=60)
-    worker.run_once(), worker.run_once()
-    worker._sizer.timed_size = 10  # events in half a second
-    assert worker.run_once() == {APPLIED: 10}
-    assert transport.pending("ledger", TOPIC) == 246
-    assert worker._sizer.count == 40  # the read size shrinks too
+    worker = start(consumer, transport, claim_seconds=60)
+    assert [worker.run_once()[APPLIED] for _ in range(3)] == [16, 64, 8]
+    assert transport.pending("ledger", TOPIC) == 256 - 8
+    assert [worker.run_once()[APPLIED] for _ in range(32)] == [8] * 32
+    assert transport.pending("ledger", TOPIC) == 32 - 8  # the next read was for four fetches
 
 
 def test_batch_ends_early_when_events_become_slow(
@@ -219,7 +224,6 @@ def test_batch_ends_early_when_events_become_slow(
     found, delay_seconds = [], 0.0
     for _ in range(2):
         found.append(worker.run_once()[APPLIED])
-        worker._sizer.timed_size = EVENTS
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.2)
     delay_seconds = 0.01
     found.append(worker.run_once()[APPLIED])

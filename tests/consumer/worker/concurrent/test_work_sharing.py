@@ -4,9 +4,9 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.ledger import LeasedRetry
-from consumer.worker.crashes.recovery import RecoveredDeliveries, recover
 from consumer.worker.crashes.shared_state import WorkerState, crash_records
 from outbox.transport import Delivery, StreamTransport
+from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
 
 
@@ -23,8 +23,8 @@ def test_slow_event_releases_the_rest_only_if_order_allows(harness, monkeypatch,
     assert len(harness.redis.xpending_range(harness.key(), "ledger", "-", "+", 10, idle=600_000)) == released
 
 
-@pytest.mark.parametrize(("earlier_crashes", "counts", "suspects"), [(0, [2, 2, 1], []), (1, [2], [3, 3])])
-def test_concurrent_calls_are_isolated_only_after_a_second_crash(harness, earlier_crashes, counts, suspects):
+@pytest.mark.parametrize(("earlier_crashes", "expected"), [(0, [[2, 2, 1]]), (1, [[2], [3], [3]])])
+def test_concurrent_calls_are_isolated_only_after_a_second_crash(harness, earlier_crashes, expected):
     transport = StreamTransport(harness.redis, harness.addresses["key_prefix"])
     harness.events(3)
     transport.open("ledger", ["accounts"])
@@ -33,10 +33,10 @@ def test_concurrent_calls_are_isolated_only_after_a_second_crash(harness, earlie
     state = WorkerState.private()
     state.begin("dead")
     state.running(held[:2], concurrent=True)
-    recovered = RecoveredDeliveries()
-    recover(*crash_records([state]), None, transport, "ledger", "new", ["accounts"], recovered, None)
-    assert [delivery.count for delivery in recovered.unaffected] == counts
-    assert [delivery.count for delivery in recovered.suspects] == suspects
+    consumer, batches = Consumer("ledger", topics=["accounts"]), []
+    consumer.on_batch("credited")(lambda events, session: batches.append([event.delivery_count for event in events]))
+    drain(harness.worker(consumer, crash_records=crash_records([state]), claim_seconds=600), 3)
+    assert batches == expected
 
 
 def test_crash_record_lists_concurrent_deliveries_and_retries():
