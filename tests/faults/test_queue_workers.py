@@ -17,6 +17,7 @@ import pytest
 from consumer import Consumer, Envelope, Reject, Retry
 from outbox import Job
 from outbox.errors import StreamUnusable
+from outbox.telemetry import Paused
 from tests.support.consumer_harness import QueueHarness, job
 from tests.support.job_pipeline import STREAM, JobPipeline
 from tests.support.proxy import Proxy, port_of, through
@@ -173,15 +174,15 @@ def test_o_39_worker_that_cannot_fetch_still_requeues_orphaned_jobs(
 
     if state == "queue owned by another consumer":
         pipeline.lists.open("others", [STREAM])
-    worker = pipeline.worker(consumer, claim_seconds=0.2, dead_letter_limit=1, max_waiting=1)
+    observed: list[object] = []
+    worker = pipeline.worker(consumer, observed.append, claim_seconds=0.2, dead_letter_limit=1, max_waiting=1)
     pipeline.lists.enqueue([job()])
 
     def is_suspended() -> bool:
         with suppress(StreamUnusable):
             worker.run_once()
-            return (
-                worker._fetcher.limits.too_many_dead if state == "paused" else worker._fetcher.limits.too_many_retries
-            )
+            pauses = [each for each in observed if isinstance(each, Paused)]
+            return any(each.dead_letters if state == "paused" else each.waiting for each in pauses)
         return state == "queue owned by another consumer"
 
     eventually(is_suspended)

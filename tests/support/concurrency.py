@@ -61,9 +61,9 @@ class ConcurrentHarness(StreamHarness):
         self._gates.append(Gate(**options))
         return self._gates[-1]
 
-    def start(self, consumer, **options):
+    def start(self, consumer, transport=None, **options):
         short = {"check_seconds": 0.02, "block_seconds": 0.02, "backoff_max_seconds": 0.05}
-        worker = Worker(consumer, ConsumerSettings(**(self.addresses | short | options)))
+        worker = Worker(consumer, ConsumerSettings(**(self.addresses | short | options)), transport=transport)
 
         def run():
             try:

@@ -35,9 +35,9 @@ class JobPipeline:
         self._stack = stack
         self.db = stack.enter_context(queue.connect())
 
-    def worker(self, consumer: Consumer, **options: Any) -> Worker:
+    def worker(self, consumer: Consumer, observer: Any = None, **options: Any) -> Worker:
         short = {"check_seconds": 0.02, "block_seconds": 0.02}
-        worker = Worker(consumer, ConsumerSettings(**self.urls, **(short | options)))
+        worker = Worker(consumer, ConsumerSettings(**self.urls, **(short | options)), observer=observer)
         self._stack.callback(worker.close)
         return worker
 

@@ -9,7 +9,9 @@ from consumer.processing.outcomes import APPLIED, IGNORED, PARKED
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job
+from outbox.transport import MemoryTransport
 from tests.support.bank import Bank, delivery
+from tests.support.waiting import eventually
 
 
 def test_own_handlers_and_ignored_types_take_precedence(bank: Bank, caplog: pytest.LogCaptureFixture) -> None:
@@ -21,13 +23,11 @@ def test_own_handlers_and_ignored_types_take_precedence(bank: Bank, caplog: pyte
     assert (seen, caplog.records) == ([("own", "a"), ("other", "c")], [])
 
 
-def test_wakes_parked_events(bank: Bank) -> None:
+def test_wakes_parked_events(bank, start):
     app = Consumer("bank", topics=["bank"])
-    processor = Processor(app, bank.engine())
-    assert processor.process([delivery("a"), delivery("b")]) == [PARKED, PARKED]
+    assert Processor(app, bank.engine()).process([delivery("a"), delivery("b")]) == [PARKED, PARKED]
     app.on("*")(lambda event, session: None)
-    processor.wake()
-    assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED, APPLIED]
+    assert eventually(start(app, MemoryTransport()).run_once) == {APPLIED: 2}
 
 
 @pytest.mark.parametrize(("order", "expected"), [(Order.ANY, ["ab", "x", "c"]), (Order.LATEST, ["a", "b", "x", "c"])])

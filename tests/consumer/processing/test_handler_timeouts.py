@@ -27,6 +27,7 @@ from consumer.runtime.slots import allocate_slots
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from outbox.errors import HandlerTimeout
+from outbox.postgres import connections
 from tests.support.handler_clock import HandlerClock
 from tests.support.invocation import (
     Account,
@@ -244,7 +245,7 @@ def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) 
 
 @pytest.mark.long
 def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
-    database_url: str, redis_url: str, prefix: str
+    database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Timeouts and shutdowns interrupt handlers of every kind in four threads, with network latency.
 
@@ -323,6 +324,16 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
                 )
             )
 
+        engines, create_engine = list[sqlalchemy.Engine](), connections.engine
+
+        def record_engine(*arguments: Any, **options: Any) -> sqlalchemy.Engine:
+            engines.append(create_engine(*arguments, **options))
+            return engines[-1]
+
+        def checked_out() -> int:
+            return sum(engine.pool.checkedout() for engine in engines)  # type: ignore[attr-defined]  # a QueuePool
+
+        monkeypatch.setattr(connections, "engine", record_engine)
         for last in (number // 3, 2 * number // 3, number):  # interrupt two runs
             worker_pool = WorkerPool(
                 [consumer], allocate_slots([consumer.name]), settings.model_copy(update={"concurrency": 4})
@@ -337,12 +348,12 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
                     eventually(lambda: applied() == number + 5)
                     eventually(lambda: not harness.one("SELECT count(*) FROM message_failures"))
                     eventually(lambda: harness.redis.xpending(harness.key(), "kinds")["pending"] == 0)
-                    eventually(lambda: not sessions("idle in%") and not held(worker_pool))  # noqa: B023
+                    eventually(lambda: not sessions("idle in%") and not checked_out())
             finally:
                 worker_pool.stop()
                 thread.join(30)
             assert not thread.is_alive()
-            assert held(worker_pool) == 0
+            assert checked_out() == 0
             eventually(lambda: not sessions())
         assert mismatches == []
         assert len(started) > 1.1 * (number + 5), "many calls must have been interrupted"
@@ -353,8 +364,3 @@ def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
             number + 5, number + 5,
         )  # fmt: skip
         assert harness.dead() == 0
-
-
-def held(worker_pool: WorkerPool) -> int:
-    """Count checked-out connections."""
-    return sum(worker._engine.pool.checkedout() for worker in worker_pool._workers)  # type: ignore[attr-defined]

@@ -94,19 +94,17 @@ def test_unknown_type_is_logged_once(
     first, second = [record.getMessage() for record in caplog.records if getattr(record, "action", "") == "no_handler"]
     assert "'B'" in first
     assert "'C'" in second
-    processor.reporter._unknown_types.update(map(str, range(1000)))  # a producer sends arbitrary types
+    processor.process(deliveries(*(entry(f"type {n}") for n in range(1000)), first=7))  # arbitrary types
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
     assert not caplog.records
 
 
-def test_ignoring_a_type_releases_its_parked_events(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_ignoring_a_type_releases_its_parked_events(database, engine, start):
     assert Processor(wallet(), engine).process(deliveries(entry("B"))) == [PARKED]
     newer = wallet()
     newer.ignore("B")
-    processor = Processor(newer, engine)
-    processor.wake()
-    assert processor.process(processor.gateway.lease(60, 10)[0]) == [IGNORED]
+    assert eventually(start(newer, MemoryTransport()).run_once) == {IGNORED: 1}
     assert database.waiting == {}
 
 

@@ -12,13 +12,14 @@ import pytest
 
 from consumer import Envelope, Order
 from consumer.worker import Worker
-from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.errors import SettingsError
 from outbox.transport import Claim, Delivery, MemoryTransport
 from tests.support.failing_handlers import (
     APPLIED,
     RETRY,
     bad,
 )
+from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, entry, rename, wallet
 
@@ -99,33 +100,27 @@ def test_batch_size_limits_a_group_across_lanes(database: Database, start: Calla
 
 def test_completed_iteration_counts_as_progress(database: Database, start: Callable[..., Worker]) -> None:
     """Empty iterations count as progress; iterations in which PostgreSQL fails do not."""
-    transport = MemoryTransport()
-    worker = start(wallet(), transport, backoff_max_seconds=0.02)
+    transport, recovered = MemoryTransport(), threading.Event()
 
     def status() -> str:
         return worker.heartbeats["worker-0"].check("worker-0", 30).status
 
-    assert status() == "waits"
-    thread = threading.Thread(target=worker.run, daemon=True)
-    thread.start()
-    eventually(lambda: status() == "ok")  # no deliveries
-    failures: list[int] = []
-    process = worker._processor.run
-
-    def fails(*arguments: Any) -> Any:
-        failures.append(1)
-        raise DatabaseUnavailable("away")
-
-    worker._processor.run = fails  # type: ignore[method-assign]
-    transport.add(TOPIC, entry())
-    eventually(lambda: len(failures) > 1)
-    before = len(failures)
-    eventually(lambda: status() == "waits" and len(failures) > before + 10)
-    assert status() == "waits"
-    worker._processor.run = process  # type: ignore[method-assign]
-    eventually(lambda: status() == "ok")
-    worker.stop()
-    thread.join(60)
+    with Proxy(port_of(database.url)) as proxy:
+        worker = start(wallet(), transport, backoff_max_seconds=0.02, database_url=through(proxy, database.url))
+        assert status() == "waits"
+        thread = threading.Thread(target=worker.run, daemon=True)
+        thread.start()
+        eventually(lambda: worker.started.is_set() and status() == "ok")  # no deliveries
+        proxy.cut_at(b"processed_messages", lambda _: None if recovered.is_set() else "before")
+        transport.add(TOPIC, entry())
+        eventually(lambda: status() == "waits")
+        before = proxy.cuts
+        eventually(lambda: status() != "waits" or proxy.cuts > before + 10)
+        assert status() == "waits"
+        recovered.set()
+        eventually(lambda: status() == "ok")
+        worker.stop()
+        thread.join(60)
 
 
 def test_long_iteration_reports_progress(database: Database, start: Callable[..., Worker]) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from consumer import Consumer, Order, Retry, RetryLater
+from consumer.ledger.inspection import summarize_failures
 from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
@@ -69,7 +70,7 @@ def test_uses_no_attempt_and_is_not_an_error(bank: Bank, caplog: pytest.LogCaptu
     processor = Processor(app, bank.engine())
     assert processor.process([delivery("pay")]) == [RETRY]
     assert bank.column(DELAYS) == [pytest.approx(700, abs=5)]
-    assert [each.state for each in processor.summarize_failures()] == ["postponed"]
+    assert [each.state for each in processor.gateway.query(summarize_failures, "public", "bank")] == ["postponed"]
     assert [bank.retry(processor) for _ in range(2)] == [[RETRY], [RETRY]]
     assert bank.rows("SELECT attempts, tries, starts FROM message_failures") == [(0, 0, 0)]
     assert bank.retry(processor) == [APPLIED]

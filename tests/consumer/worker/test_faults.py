@@ -18,6 +18,7 @@ from consumer import Consumer
 from consumer.runtime.shutdown import EXIT_CODE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.connections import create_transport
 from outbox import Event, record
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import schema
@@ -52,7 +53,6 @@ def cut_ten_of_twenty(number: int) -> Any:
 @pytest.mark.long
 def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
     """Each transaction has one event, so that every cut affects one. No acknowledgement precedes its ledger row."""
-    site.add(20)
     early: list[int] = []
     consumer = Consumer("ledger", topics=[TOPIC])
 
@@ -66,10 +66,12 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
             database_url=through(proxy, site.database_url), redis_url=site.redis_url, batch_size=1, claim_seconds=0.5,
             check_seconds=0.2, block_seconds=0.2, backoff_max_seconds=0.05,
         )  # fmt: skip
-        worker = Worker(consumer, settings)
-        worker._maintenance.run_due()  # keeps its commits out of the count
+        transport = create_transport(settings)
+        worker = Worker(consumer, settings, transport=transport)
+        worker.run_once()  # keeps the commits of its startup out of the count
+        site.add(20)
         proxy.cut_at(b"COMMIT", cut_ten_of_twenty)
-        ack = worker._transport.ack
+        ack = transport.ack
 
         def checked_ack(group: str, deliveries: Any) -> None:
             ids = [delivery.fields[b"id"].decode() for delivery in deliveries]
@@ -79,7 +81,7 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
             early.append(len(ids) - row[0])
             ack(group, deliveries)
 
-        worker._transport.ack = checked_ack  # type: ignore[method-assign]
+        transport.ack = checked_ack  # type: ignore[method-assign]
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         site.settled(20)

@@ -27,7 +27,7 @@ from outbox.errors import SettingsError, TransportError
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport import StreamTransport, stream_of
+from outbox.transport import Router, StreamTransport, stream_of
 from tests.support.catalog import existing_partitions
 from tests.support.probing import refusing_port
 from tests.support.restore import records
@@ -131,8 +131,9 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
     commands: list[str] = []
     early: list[int] = []
     with site.redis.monitor() as monitor:
-        worker = site.worker(consumer)
-        ack = worker._transport.ack
+        transport = Router.from_url(site.addresses["redis_url"], prefix=site.addresses["key_prefix"])
+        worker = site.worker(consumer, transport=transport)
+        ack = transport.ack
 
         def checked_ack(group: str, deliveries: Any) -> None:
             ids = [delivery.fields[b"id"].decode() for delivery in deliveries]
@@ -142,7 +143,7 @@ def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarnes
             early.append(len(ids) - row[0])
             ack(group, deliveries)
 
-        worker._transport.ack = checked_ack  # type: ignore[method-assign]
+        transport.ack = checked_ack  # type: ignore[method-assign]
         drain(worker, 5)
         site.redis.echo("end")
         for command in monitor.listen():

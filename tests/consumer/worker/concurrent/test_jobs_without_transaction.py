@@ -144,7 +144,7 @@ def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
     with Proxy(port_of(url)) as proxy:
         worker = harness.start(consumer, concurrency=4, redis_url=through(proxy, url))
         eventually(lambda: first.inside and second.inside)
-    eventually(lambda: worker._redis_unavailable)
+    eventually(lambda: "Redis" in worker.heartbeats["worker-0"].check("worker-0", 600).why)
     for recorded, gate in enumerate((first, second), 1):
         gate.open()
         eventually(lambda recorded=recorded: harness.outcomes() == {"applied": recorded})

@@ -3,6 +3,7 @@
 import itertools
 import threading
 import time
+from unittest import mock
 
 import pytest
 from sqlalchemy import text
@@ -11,6 +12,7 @@ from consumer import Consumer, Order, Retry
 from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError
 from outbox.telemetry.health import Health
+from outbox.transport import Router
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 
@@ -119,10 +121,14 @@ def test_retry_that_outlasts_its_lease_causes_no_busy_loop(harness):
     calls = itertools.count()
     consumer.on("credited")(lambda event, session: gate.hold(event) if next(calls) else 1 / 0)
     harness.events(1)
-    worker = harness.start(consumer, concurrency=2, claim_seconds=0.5, check_seconds=0.1)
+    transport = Router.from_url(harness.addresses["redis_url"], prefix=harness.addresses["key_prefix"])
+    transport.read = read = mock.Mock(wraps=transport.read)
+    harness.start(consumer, transport, concurrency=2, claim_seconds=0.5, check_seconds=0.1)
     eventually(lambda: gate.inside)
     eventually(lambda: harness.count("SELECT next_attempt_at < now() - interval '0.1 s' FROM message_failures"))
-    eventually(lambda: worker._fetcher.retries.timer.due_at > time.monotonic())
+    before = len(read.call_args_list)
+    # A read blocks only while no poll is due. The first few may precede the poll that finds the overdue row.
+    eventually(lambda: sum(call.args[-1] > 0 for call in read.call_args_list[before:]) > 20)
 
 
 @pytest.mark.long
