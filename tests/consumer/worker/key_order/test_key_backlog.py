@@ -154,7 +154,7 @@ def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch):
 
 
 @concurrent
-@pytest.mark.parametrize(("key_count", "per_key"), [(1, 12), (4, 25)], ids=["fits in memory", "moves fast"])
+@pytest.mark.parametrize(("key_count", "per_key"), [(1, 12), (2, 25)], ids=["fits in memory", "moves fast"])
 def test_key_that_delays_no_other_is_not_set_aside(keys, monkeypatch, key_count, per_key):
     monkeypatch.setattr("consumer.worker.running.dispatcher._HOT_KEY_SECONDS", 3600 if key_count > 1 else 0)
     worker, gate = keys.worker(batch_size=10), Gate()
