@@ -91,8 +91,8 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
         yield warning(
             "events-parked",
             f"consumer {name} has {_describe(parked, f'parked {noun}')}: {_causes(parked)}",
-            "They wait for a handler (no_handler), an earlier version (gap), or an earlier event of their key that is "
-            f"retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
+            "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key, which may "
+            f"be slow, retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
         )
     yield from map(gap_problem, consumer.gaps)
 
