@@ -14,7 +14,6 @@ from redis.crc import key_slot
 
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.claims import PendingScanner
 from outbox import Job, doctor
 from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
@@ -122,8 +121,7 @@ def test_node_failure_is_reported_per_stream(stack: ExitStack, primaries: Cluste
     while sum(subject.inspect(stream).groups[0].pending for stream in STREAMS) < LANES:
         subject.read("wallet", "one", STREAMS, 10, 0)
     primaries.nodes[0].kill()
-    found, _, _ = PendingScanner(subject, "wallet", "two", 0).claim(STREAMS, 10)
-    assert {delivery.stream for delivery in found} == {*by_node[1], *by_node[2]}
+    assert all(subject.claim("wallet", "two", stream, 0, 10).deliveries for stream in [*by_node[1], *by_node[2]])
     replies = subject.markers(STREAMS)
     assert {stream for stream, reply in replies.items() if reply == marker(1)} == {*by_node[1], *by_node[2]}
     assert all(isinstance(replies[stream], StreamUnusable) for stream in by_node[0])
