@@ -13,11 +13,11 @@ class StoppedKeys:
 
     def __init__(self) -> None:
         self._locked: set[OrderingKey] = set()  # an event has no ledger row, so PostgreSQL would let later ones pass
-        self._blocked: set[OrderingKey] = set()  # a leased event stays in the key's backlog
+        self._parked: set[OrderingKey] = set()  # a leased event stays in the key's backlog
 
     def reset(self, items: Iterable[Item]) -> None:
         """Recompute the stopped keys from the items' current outcomes."""
-        self._locked, self._blocked = set(), set()
+        self._locked, self._parked = set(), set()
         for item in items:
             if item.outcome is not None:
                 self.record(item)
@@ -27,7 +27,7 @@ class StoppedKeys:
         if (key := item.ordering_key) is None or not (item.blocks_key or item.outcome is LOCKED):
             return
         if item.leased_retry:
-            self._blocked.add(key)
+            self._parked.add(key)
         elif item.outcome is LOCKED:
             self._locked.add(key)
 
@@ -35,7 +35,7 @@ class StoppedKeys:
         """Return the outcome of an item that must not run, or None."""
         if item.leased_retry is None:
             return LOCKED if self._locked and item.ordering_key in self._locked else None
-        return PARKED if item.leased_retry.read_ahead_of in self._blocked else None
+        return PARKED if item.leased_retry.read_ahead_of in self._parked else None
 
 
 def set_aside(items: Iterable[Item]) -> bool:

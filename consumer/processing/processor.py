@@ -139,7 +139,7 @@ class Processor:
         return runner.detach(seconds) if runner else None
 
     def confirm(self, items: list[Item]) -> None:
-        """Make the outcomes of detached items durable, or remove those that were lost. Calls no handler."""
+        """Make the outcomes of detached items durable, or remove those that were lost. Also record failures."""
         self.run_items(items, stopping=lambda: True)
 
     def _call_directly(self, item: Item) -> None:

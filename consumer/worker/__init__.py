@@ -1,7 +1,8 @@
 """Run one consumer: fetch deliveries, have them processed, and acknowledge them.
 
 - `loop`: `Worker`, its main loop and shutdown. `connections` creates the dependencies that `context` shares.
-- `deliveries`: owns every delivery, and alone acknowledges, releases or renews it. `renewal` says when to renew.
+- `deliveries`: owns every delivery, and alone acknowledges, releases or renews it. `renewal` runs the tasks that
+  must continue during a handler call.
 - `fetching` adds deliveries, in amounts chosen by `batch_size`, and `running` passes them to the handlers.
 - `subscription`, `maintenance`: streams and consumer groups; ledger partitions and retention.
 - `key_order`, `pausing`, `crashes`, `restores`: one feature each.

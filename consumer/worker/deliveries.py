@@ -22,7 +22,7 @@ from consumer.ledger import LeasedRetry
 from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
-from outbox.errors import TransportError
+from outbox.errors import DatabaseUnavailable, TransportError
 from outbox.transport import Delivery, Settled
 
 _log = logging.getLogger("consumer.worker")
@@ -56,6 +56,7 @@ class Deliveries:
         self._deliveries: dict[int, Delivery] = {}  # by id(delivery), like the next two
         self._states: dict[int, State] = {}
         self._finished: dict[int, Item] = {}
+        self._unreleased: list[Delivery] = []
         self._claims_lock = threading.Lock()  # prevents renewing a claim that was just released
 
     def has(self, *states: State) -> bool:
@@ -96,7 +97,7 @@ class Deliveries:
         return owned
 
     def finish(self, items: Sequence[Item]) -> None:
-        """Record durable outcomes. A duplicate may finish without having started."""
+        """Make items with a durable outcome FINISHED, and stop owning those that need no acknowledgement."""
         done = {id(item.delivery): item for item in items if item.outcome is not LOCKED and not item.leased_retry}
         others = [item for item in items if id(item.delivery) not in done] if len(done) < len(items) else []
         with self._lock:
@@ -105,15 +106,15 @@ class Deliveries:
             self.forget([item.delivery for item in others])
         if self._context.consumer.has_queues:
             self._update_statuses(others)
-        # Locked deliveries stay pending until their claims expire. Counting them would make them poison messages.
-        locked = claimed(item.delivery for item in others if item.outcome is LOCKED)
-        if uncounted := [replace(each, count=each.count - 1) for each in locked if each.count > 1]:
-            self._transport.recount(self._group, self._name, uncounted)
         # A retry that was locked, or read ahead in vain, had no transaction to end its lease.
         unstarted = [
             item for item in others if item.outcome is LOCKED or (item.outcome is PARKED and not item.next_retry)
         ]
         self._gateway.release(leased(item.delivery for item in unstarted))
+        # Locked deliveries stay pending until their claims expire. Counting them would make them poison messages.
+        locked = claimed(item.delivery for item in others if item.outcome is LOCKED)
+        if uncounted := [replace(each, count=each.count - 1) for each in locked if each.count > 1]:
+            self._transport.recount(self._group, self._name, uncounted)
 
     def acknowledge(self) -> None:
         """Save a checkpoint that covers the finished deliveries, then acknowledge them, with the status of jobs.
@@ -130,26 +131,33 @@ class Deliveries:
             self.forget(deliveries)
 
     def release(self, *states: State, only: Callable[[Delivery], bool] = lambda _: True) -> None:
-        """Return the deliveries that are in one of `states` to the other workers at once, without counting them."""
+        """Return the deliveries that are in one of `states` to the other workers at once, without counting them.
+
+        Events that were read ahead stay while a handler runs, because its commit may pass its lease to one of them.
+        """
         with self._lock:
-            deliveries = self.forget(list(filter(only, self.of(*states))))
-        self.refuse(deliveries)
+            chosen = list(filter(only, self.of(*states)))
+            if RUNNING not in states and self.has(RUNNING):
+                chosen = [each for each in chosen if not (isinstance(each, LeasedRetry) and each.read_ahead_of)]
+            deliveries, self._unreleased = [*self._unreleased, *self.forget(chosen)], []
+        self.release_unowned(deliveries)
 
-    def refuse(self, deliveries: Sequence[Delivery]) -> None:
-        """Release deliveries that are not owned, because they were just received.
+    def release_unowned(self, deliveries: Sequence[Delivery]) -> None:
+        """Release deliveries that were never added, or were forgotten.
 
-        After a failure their claims expire, but a worker that is stopping keeps them for another attempt.
+        After a failure their claims and leases expire, except that a stopping worker tries again with its next release.
         """
         try:
-            if pending := claimed(deliveries):
-                with self._claims_lock:
-                    self._transport.hand_back(self._group, self._name, pending)
-        except TransportError:
+            try:
+                if pending := claimed(deliveries):
+                    with self._claims_lock:
+                        self._transport.hand_back(self._group, self._name, pending)
+            finally:
+                self._gateway.release(leased(deliveries))
+        except (TransportError, DatabaseUnavailable):
             if self._context.stopping.is_set():
-                self.add(pending)
+                self._unreleased += deliveries
             raise
-        finally:
-            self._gateway.release(leased(deliveries))
 
     def renew_claims(self) -> set[tuple[str, str]]:
         """Renew the claims in Redis, and return the stream and receipt of each that was lost."""

@@ -27,23 +27,23 @@ _OUTAGES = TransportError, DatabaseUnavailable, StaleConsumer
 
 
 class Renewal:
-    """Runs its tasks while deliveries are owned. Each server has a thread, so that one cannot stall the other's."""
+    """Runs its tasks while deliveries are owned. Each server has a thread, so one outage cannot end all renewal."""
 
     def __init__(
         self, context: WorkerContext, deliveries: Deliveries, checkpointer: Checkpointer, lanes: LaneOwnership | None
     ) -> None:
-        self._deliveries = deliveries
+        self._deliveries, self._checkpointer = deliveries, checkpointer
         self._lost: set[tuple[str, str]] = set()
         self._redis, self._postgres = _Tasks("renew-claims", deliveries), _Tasks("renew-leases", deliveries)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
-        self._redis.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch(checkpointer))
+        self._redis.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch)
         self._postgres.every(seconds, "renew leases", deliveries.renew_leases)
         if lanes:
             self._postgres.every(seconds, "renew the lease on the lanes", lanes.keep)
 
     def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
-        """Add a task, which may use both servers."""
+        """Add a task, which may use both servers. A Redis time-out in it delays the leases' next renewal."""
         self._postgres.every(seconds, purpose, task)
 
     def start(self) -> None:
@@ -56,8 +56,9 @@ class Renewal:
         self._redis.closed.set()
         self._postgres.closed.set()
 
-    def _touch(self, checkpointer: Checkpointer) -> Callable[[], None]:
-        return lambda: checkpointer.touch() if self._deliveries.has(RUNNING) else None
+    def _touch(self) -> None:
+        if self._deliveries.has(RUNNING):
+            self._checkpointer.touch()
 
     def _renew_claims(self) -> None:
         lost = self._deliveries.renew_claims()

@@ -80,7 +80,7 @@ class CrashRecovery:
                 unaffected.append(row)
             else:
                 self._record_crash(row)
-        self._deliveries.refuse(unaffected)
+        self._deliveries.release_unowned(unaffected)
 
     def _recover_stream(self, crash: CrashRecord, stream: str) -> None:
         try:
@@ -126,7 +126,7 @@ class CrashRecovery:
 
     def _keep(self, deliveries: Sequence[Delivery], state: State) -> None:
         if self._lanes:  # each lane's next owner takes them in order
-            self._deliveries.refuse(deliveries)
+            self._deliveries.release_unowned(deliveries)
         else:
             self._deliveries.add(deliveries, state)
 

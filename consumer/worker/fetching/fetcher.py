@@ -11,7 +11,6 @@ from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, I
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
-from consumer.worker.fetching.prefetch import Prefetcher
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
@@ -44,12 +43,12 @@ class Fetcher:
     ) -> None:
         self._settings, self._stopping = context.settings, context.stopping
         self._subscription, self._deliveries, self._limits, self._gaps = subscription, deliveries, limits, gaps
-        self._prefetcher, self._locked = Prefetcher(deliveries), LockedKeys(context, deliveries)
-        self._reader = DeliveryReader(context, subscription, sizer, self._prefetcher)
+        self._locked = LockedKeys(context, deliveries)
+        self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, sizer, suspects)
         self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
         self._sequencer = lanes and Sequencer(
-            context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._prefetcher.wait
+            context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
         )
         self._scanner = self._sequencer or self._reclaimer
         self._idle = False  # the last read was empty
@@ -88,7 +87,7 @@ class Fetcher:
 
     def wait_for_prefetch(self) -> None:
         """Thread-safe."""
-        self._prefetcher.wait()
+        self._reader.wait_for_prefetch()
 
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
         """Poll for retries and check the limits when the outcomes of these items require it."""

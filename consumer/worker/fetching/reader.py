@@ -1,15 +1,16 @@
-"""Read new deliveries from Redis."""
+"""Read new deliveries from Redis. Prefetching lets Redis, PostgreSQL and the worker run concurrently."""
 
 from __future__ import annotations
 
 import logging
+import threading
 from collections import Counter, deque
-from functools import partial
+from contextlib import suppress
 from operator import attrgetter
 
 from consumer.worker.batch_size import FETCH_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.fetching.prefetch import Prefetcher
+from consumer.worker.deliveries import PREFETCHED, Deliveries
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, TransportError
 from outbox.transport import Delivery, decode_ahead
@@ -30,11 +31,13 @@ class DeliveryReader:
     """Reads in pages, and prefetches while there is a backlog."""
 
     def __init__(
-        self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, prefetcher: Prefetcher
+        self, context: WorkerContext, subscription: Subscription, sizer: BatchSizer, deliveries: Deliveries
     ) -> None:
         self._consumer, self._transport, self._name = context.consumer, context.transport, context.name
         self._stopping, self._subscription = context.stopping, subscription
-        self._sizer, self._prefetcher = sizer, prefetcher
+        self._sizer, self._deliveries = sizer, deliveries
+        self._prefetching: threading.Thread | None = None  # until its result is taken
+        self._prefetch_error: Exception | None = None
         self._has_backlog = False  # the last read returned the full count
         self._failed_reads = 0
         self._next_stream = self._next_queue = 0  # they rotate, so that a read that stops early starves none
@@ -46,7 +49,7 @@ class DeliveryReader:
             TransportError: Redis is unavailable, or reads keep failing although the groups were recreated.
         """
         try:
-            found = self._prefetcher.take() or self._read_from(streams, wait)
+            found = self._take_prefetched() or self._read_from(streams, wait)
             self._has_backlog = len(found) >= self._sizer.count
             self._failed_reads = 0
             return found
@@ -66,8 +69,31 @@ class DeliveryReader:
     def prefetch(self, streams: list[str], running: int, waiting: int) -> None:
         """Prefetch if there is a backlog and processing is fast enough that the deliveries will not wait long."""
         is_fast = running > _PREFETCH_ABOVE and not waiting
-        if self._has_backlog and is_fast and streams and not self._consumer.has_queues:
-            self._prefetcher.begin(partial(self._read_pages, streams, self._sizer.count, 0))
+        if self._has_backlog and is_fast and streams and not (self._consumer.has_queues or self._prefetching):
+            arguments = streams, self._sizer.count
+            thread = threading.Thread(target=self._prefetch, args=arguments, name="read-ahead", daemon=True)
+            with suppress(RuntimeError):  # no thread available: the worker reads on demand
+                thread.start()
+                self._prefetching = thread  # only a started thread can be joined
+
+    def wait_for_prefetch(self) -> None:
+        """Thread-safe."""
+        if thread := self._prefetching:
+            thread.join()
+
+    def _prefetch(self, streams: list[str], count: int) -> None:
+        try:
+            self._deliveries.add(self._read_pages(streams, count, 0), PREFETCHED)
+        except Exception as error:
+            self._prefetch_error = error
+
+    def _take_prefetched(self) -> list[Delivery]:
+        """Return the prefetched deliveries as if they had just been read, or raise the error of that read."""
+        self.wait_for_prefetch()
+        self._prefetching, error, self._prefetch_error = None, self._prefetch_error, None
+        if error:
+            raise error
+        return self._deliveries.forget(self._deliveries.of(PREFETCHED))
 
     def _read_from(self, streams: list[str], wait: float) -> list[Delivery]:
         """Read from all streams. If the read size is below the number of queues, try them round-robin first."""

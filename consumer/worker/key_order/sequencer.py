@@ -112,7 +112,7 @@ class Sequencer:
         if early := [delivery for new in by_stream.values() for delivery in new.values()]:
             self._behind.update(delivery.stream for delivery in early)
             self._next_scan.trigger()
-            self._deliveries.refuse(early)
+            self._deliveries.release_unowned(early)
         return admitted
 
     def reclaim(self) -> list[Delivery]:

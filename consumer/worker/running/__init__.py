@@ -2,5 +2,5 @@
 
 - `serial`: in the worker's own thread.
 - `dispatcher`: with ``--concurrency``, in a `pool` of `threads` and tasks, in the order that `waiting` allows.
-- `settlement`, `progress`, `slow_handlers`: what both do with outcomes and running calls.
+- `base`, `progress`, `slow_handlers`: their interface, and what both do with outcomes and running calls.
 """

@@ -13,16 +13,10 @@ from collections import Counter
 from contextlib import suppress
 
 from consumer.processing.outcomes import Item, Outcome
-from consumer.processing.processor import Processor
-from consumer.worker.batch_size import RELEASE_SECONDS, BatchSizer
-from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
-from consumer.worker.fetching.fetcher import Fetcher
-from consumer.worker.pausing.limits import FailureLimits
-from consumer.worker.renewal import Renewal
+from consumer.worker.batch_size import RELEASE_SECONDS
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, leased
+from consumer.worker.running.base import DeliveryRunner
 from consumer.worker.running.pool import HandlerPool
-from consumer.worker.running.progress import ProgressReporter
-from consumer.worker.running.settlement import Settlement
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
@@ -31,7 +25,7 @@ _log = logging.getLogger("consumer.worker")
 
 #: Deliveries are fetched ahead for this much of the pool's time.
 _PREFETCH_SECONDS = 0.1
-#: While a handler is free and nothing more can be fetched, a key whose next event has waited this long is set aside.
+#: While a handler is free and little more can be fetched, a key whose next event has waited this long is set aside.
 _HOT_KEY_SECONDS = 0.5
 #: Maximum blocking time of a read while handlers run, which delays their acknowledgement.
 _BUSY_READ_SECONDS = 0.02
@@ -41,40 +35,26 @@ _WAIT_SECONDS = 0.1
 _ACCUMULATE_SECONDS = 0.01
 
 
-class Dispatcher:
-    """The counterpart of `SerialRunner` for a concurrency above 1."""
+class Dispatcher(DeliveryRunner):
+    """The runner for a concurrency above 1."""
 
-    def __init__(
-        self,
-        context: WorkerContext,
-        processor: Processor,
-        sizer: BatchSizer,
-        deliveries: Deliveries,
-        fetcher: Fetcher,
-        limits: FailureLimits,
-        progress: ProgressReporter,
-        renewal: Renewal,
-    ) -> None:
-        self._consumer, self._settings, self._stopping = context.consumer, context.settings, context.stopping
-        self._processor, self._sizer, self._deliveries, self._fetcher = processor, sizer, deliveries, fetcher
-        self._limits, self._progress, self._renewal = limits, progress, renewal
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._lanes = sum(self._settings.lanes.get(topic, 1) for topic in self._consumer.topics)
-        self._settlement = Settlement(deliveries, fetcher, progress)
         self._concurrency = self._settings.concurrency
         self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
-        self._pool = HandlerPool(processor, progress, deliveries, self._settings)
+        self._pool = HandlerPool(self._processor, self._progress, self._deliveries, self._settings)
         self._last_read = 0  # number of deliveries
         self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
         self._suspect: Delivery | None = None  # the suspected poison message among the owned deliveries
-        self._suspect_lock = context.suspect_lock
+        self._suspect_lock = self._context.suspect_lock
         self._settled_at = time.monotonic()
 
     def step(self) -> Counter[Outcome]:
         """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
         self._progress.report_concurrent_handlers()
-        self._pool.relieve()
-        counts = self._settle()
+        counts = self._collect()
         if self._limits.is_paused():
             self._pool.suspend()
             self._release_waiting()
@@ -90,17 +70,13 @@ class Dispatcher:
         return counts
 
     def suspend(self, error: Exception) -> None:
-        """Start no handler until the next `step`, because of an outage.
-
-        Finished jobs are recorded without Redis. Otherwise their claims would expire and other workers repeat them.
-        """
+        """Record finished jobs without Redis. Otherwise their claims would expire and other workers repeat them."""
         self._pool.suspend()
         if isinstance(error, TransportError):
             with suppress(DatabaseUnavailable):
                 self._record()
 
     def stop_starting(self) -> None:
-        """Start no handler again. Thread-safe."""
         self._pool.suspend(permanently=True)
 
     def drain(self, seconds: float = math.inf) -> None:
@@ -110,7 +86,7 @@ class Dispatcher:
         while True:
             is_last = self._pool.is_idle or time.monotonic() >= deadline
             try:
-                self._settle()
+                self._collect()
             except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
                 _log.debug("could not settle finished deliveries during shutdown: %s", error)
             if is_last:
@@ -118,7 +94,6 @@ class Dispatcher:
             self._pool.wait(_WAIT_SECONDS)
 
     def abort(self) -> None:
-        """From another thread: roll back all open transactions."""
         self._pool.abort()
         self._processor.abort()
 
@@ -158,7 +133,7 @@ class Dispatcher:
         return len(found) < room
 
     def _submit(self) -> None:
-        """Make the pool's backlog match the owned deliveries, which may have been blocked or released."""
+        """Make the pool's waiting items match the owned deliveries, which may have been blocked or released."""
         owned = {id(delivery): delivery for delivery in self._deliveries.of(FETCHED, RUNNING)}
         if id(self._suspect) not in owned:
             self._suspect = None
@@ -196,21 +171,9 @@ class Dispatcher:
             self._release_waiting(keep=self._suspect)
 
     def _release_waiting(self, keep: Delivery | None = None) -> None:
-        """Release the items that have not started.
-
-        Events that were read ahead stay until no handler runs, because its commit may pass its lease to one of them.
-        """
-        is_idle = self._pool.is_idle
-
-        def is_releasable(item: Item) -> bool:
-            return item.delivery is not keep and (
-                is_idle or not (item.leased_retry and item.leased_retry.read_ahead_of)
-            )
-
-        if items := self._pool.withdraw(is_releasable):
-            self._forget(items)
-            withdrawn = {id(item.delivery) for item in items}
-            self._deliveries.release(FETCHED, only=lambda each: id(each) in withdrawn)
+        """Release the items that have not started."""
+        self._forget(self._pool.withdraw(lambda item: item.delivery is not keep))
+        self._deliveries.release(FETCHED, only=lambda delivery: id(delivery) not in self._items)
 
     def _record(self) -> None:
         """Collect the finished items, and store the outcomes of those that ran without a transaction."""
@@ -218,8 +181,9 @@ class Dispatcher:
         if called := [item for item in self._finished if item.was_called]:
             self._processor.run_items(called)
 
-    def _settle(self) -> Counter[Outcome]:
+    def _collect(self) -> Counter[Outcome]:
         """Record and acknowledge the finished items, then raise any error of the pool."""
+        self._pool.relieve()
         self._record()
         counts = Counter[Outcome]()
         if items := self._finished:
@@ -227,7 +191,7 @@ class Dispatcher:
             self._forget(items)
             started, self._settled_at = self._settled_at, time.monotonic()
             seconds = min(self._settled_at - started, self._pool.item_seconds * len(items))  # excludes idle time
-            counts = self._settlement.settle(items, seconds)
+            counts = self._settle(items, seconds)
         if error := self._pool.take_error():
             raise error
         return counts

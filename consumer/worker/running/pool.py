@@ -1,4 +1,4 @@
-"""Start the backlog's items within the limits on concurrency and connections, and collect their results.
+"""Start the waiting items within the limits on concurrency and connections, and collect their results.
 
 Whichever thread finishes an item starts the next one, so handlers do not wait while the reader waits for a server.
 Transactional items run in *chunks*: consecutive items that share a connection and a disk flush. A chunk is short. If
@@ -25,7 +25,7 @@ from consumer.worker.batch_size import FETCH_BYTES
 from consumer.worker.deliveries import Deliveries
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.threads import HandlerThreads
-from consumer.worker.running.waiting import Backlog, Entry
+from consumer.worker.running.waiting import Entry, WaitingItems
 from outbox.transport import Delivery
 from outbox.transport.types import bytes_of
 
@@ -54,7 +54,7 @@ class HandlerPool:
         self._concurrency, self._connections = settings.concurrency, settings.handler_connections
         self._batch_size = settings.batch_size
         self._changed = threading.Condition(threading.Lock())  # guards everything below
-        self._backlog = Backlog()
+        self._waiting = WaitingItems()
         self._threads = HandlerThreads()
         self._processors: list[Processor] = []  # one per connection
         self._idle_processors: list[Processor] = []
@@ -77,18 +77,18 @@ class HandlerPool:
     @property
     def ready(self) -> int:
         """The number of items that wait only for a free handler or connection."""
-        return self._backlog.ready
+        return self._waiting.ready
 
     @property
     def load(self) -> int:
         """The number of items that are running or ready. It excludes those that wait for an earlier one."""
-        return self._started + self._backlog.ready
+        return self._started + self._waiting.ready
 
     @property
     def waiting_seconds(self) -> float:
         """The age of the oldest ready item."""
         with self._changed:
-            heads = [heap[0].added_at for heap in (self._backlog.transactional, self._backlog.direct) if heap]
+            heads = [heap[0].added_at for heap in (self._waiting.transactional, self._waiting.direct) if heap]
         return time.monotonic() - min(heads) if heads else 0.0
 
     def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
@@ -96,7 +96,7 @@ class HandlerPool:
         with self._changed:
             self._context = contextvars.copy_context()
             for item in items:
-                self._backlog.add(item, item.delivery is suspect)
+                self._waiting.add(item, item.delivery is suspect)
             self._is_suspended = self._is_closed or self._error is not None
             self._start_ready()
 
@@ -106,9 +106,9 @@ class HandlerPool:
             self._is_suspended, self._is_closed = True, self._is_closed or permanently
 
     def set_aside_hot_keys(self, seconds: float) -> None:
-        """See `Backlog.set_aside_hot_keys`."""
+        """See `WaitingItems.set_aside_hot_keys`."""
         with self._changed:
-            self._backlog.set_aside_hot_keys(seconds)
+            self._waiting.set_aside_hot_keys(seconds)
 
     def relieve(self) -> None:
         """Take the other items out of each chunk with a slow call, and confirm those that have an outcome."""
@@ -128,11 +128,11 @@ class HandlerPool:
         """Remove and return the waiting items that `is_wanted` selects."""
         with self._changed:
             withdrawn = []
-            for entry in self._backlog.clear():
+            for entry in self._waiting.clear():
                 if is_wanted(entry.item):
                     withdrawn.append(entry.item)
                 else:
-                    self._backlog.add(entry.item, entry.is_isolated)
+                    self._waiting.add(entry.item, entry.is_isolated)
             return withdrawn
 
     def wait(self, seconds: float) -> bool:
@@ -150,13 +150,13 @@ class HandlerPool:
         """
         with self._changed:
             finished, self._finished = self._finished, []
-            for successor in self._backlog.remove_locked():
+            for successor in self._waiting.remove_locked():
                 successor.item.outcome = LOCKED
                 finished.append(successor.item)
         return finished
 
     def take_error(self) -> BaseException | None:
-        """Return the first error since the last call. The items of its chunk are back in the backlog."""
+        """Return the first error since the last call. The items of its chunk are waiting again."""
         with self._changed:
             error, self._error = self._error, None
         return error
@@ -175,23 +175,23 @@ class HandlerPool:
     # --- with the lock held ---
 
     def _start_ready(self) -> None:
-        backlog, asynchronous = self._backlog, []
+        waiting, asynchronous = self._waiting, []
         while not (self._is_suspended or self._is_isolating) and self._running < self._concurrency:
             has_connection = self._idle_processors or len(self._processors) < self._connections
-            heaps = [heap for heap in (backlog.direct, backlog.transactional if has_connection else None) if heap]
+            heaps = [heap for heap in (waiting.direct, waiting.transactional if has_connection else None) if heap]
             heap = min(heaps, key=lambda each: each[0], default=None)
             if heap is None or (heap[0].is_isolated and self._running):
                 break
             handler = heap[0].item.handler
-            needs_thread = heap is backlog.transactional or not (handler and handler.asynchronous)
+            needs_thread = heap is waiting.transactional or not (handler and handler.asynchronous)
             if needs_thread and not self._threads.reserve(self._busy_threads + 1, self._context):
                 break
-            entries = self._take_chunk(heap) if heap is backlog.transactional else [heapq.heappop(heap)]
+            entries = self._take_chunk(heap) if heap is waiting.transactional else [heapq.heappop(heap)]
             self._deliveries.start([entry.item.delivery for entry in entries])
             self._started += _weight(entries)
             self._running, self._busy_threads = self._running + 1, self._busy_threads + needs_thread
             self._is_isolating = entries[0].is_isolated
-            if heap is backlog.transactional:
+            if heap is waiting.transactional:
                 self._chunks[processor := self._take_processor()] = entries
                 self._threads.submit(partial(self._run_chunk, entries, processor, self._start_delay()))
             elif needs_thread:
@@ -210,8 +210,8 @@ class HandlerPool:
         first = heapq.heappop(heap)
         is_parking = first.item.stage is SET_ASIDE
         source: list[Entry] | deque[Entry] = heap
-        if first.item.ordering_key and (is_parking or first.item.leased_retry) and self._backlog.successors(first):
-            source, limit = self._backlog.successors(first), self._batch_size
+        if first.item.ordering_key and (is_parking or first.item.leased_retry) and self._waiting.successors(first):
+            source, limit = self._waiting.successors(first), self._batch_size
         chunk, singles, size = [first], int(first.item.is_single), bytes_of([first.item.delivery])
         while source and len(chunk) < limit and not (first.is_isolated or source[0].is_isolated):
             item = source[0].item
@@ -241,7 +241,7 @@ class HandlerPool:
         finished = [] if error else [entry for entry in entries if entry.item.outcome or entry.item.was_called]
         unfinished = entries if error else [e for e in entries if not (e.item.outcome or e.item.was_called)]
         self._deliveries.put_back([entry.item.delivery for entry in unfinished])
-        self._backlog.end(finished, unfinished)
+        self._waiting.end(finished, unfinished)
         self._finished += [entry.item for entry in finished]
         self._started -= _weight(entries)
         if seconds is not None and (done := len(finished)) and finished[0].item.stage is not SET_ASIDE:

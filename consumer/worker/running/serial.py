@@ -8,17 +8,11 @@ from collections import Counter
 
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.outcomes import Item, Outcome
-from consumer.processing.processor import Processor
-from consumer.worker.batch_size import RELEASE_SECONDS, BatchSizer
-from consumer.worker.context import WorkerContext
+from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.crashes.isolation import SUSPECT_AFTER
-from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, Deliveries, leased
-from consumer.worker.fetching.fetcher import Fetcher
-from consumer.worker.pausing.limits import FailureLimits
+from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, leased
 from consumer.worker.pausing.operator import POLL_SECONDS
-from consumer.worker.renewal import Renewal
-from consumer.worker.running.progress import ProgressReporter
-from consumer.worker.running.settlement import Settlement
+from consumer.worker.running.base import DeliveryRunner
 from outbox.transport import Delivery
 
 #: After this time, a fetch checks for an operator's pause between handler calls, which takes a second connection.
@@ -26,33 +20,20 @@ from outbox.transport import Delivery
 _LONG_FETCH_SECONDS = 1.5
 
 
-class SerialRunner:
-    """Fetches deliveries and passes them to the processor. `Dispatcher` has the same methods, for concurrency."""
+class SerialRunner(DeliveryRunner):
+    """The runner for a concurrency of 1."""
 
-    def __init__(
-        self,
-        context: WorkerContext,
-        processor: Processor,
-        sizer: BatchSizer,
-        deliveries: Deliveries,
-        fetcher: Fetcher,
-        limits: FailureLimits,
-        progress: ProgressReporter,
-        renewal: Renewal,
-    ) -> None:
-        self._settings, self._stopping = context.settings, context.stopping
-        self._processor, self._sizer, self._deliveries, self._fetcher = processor, sizer, deliveries, fetcher
-        self._limits, self._progress, self._renewal = limits, progress, renewal
-        self._settlement = Settlement(deliveries, fetcher, progress)
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._started = 0.0
         self._relieving = threading.Lock()  # guards the next two
         self._detached: list[Item] = []  # finished before a slow call, and not yet settled
         self._detached_counts = Counter[Outcome]()
         # Releasing events reorders them, which a topic's only worker must not do.
-        consumer = context.consumer
-        self._shares_work = consumer.has_queues or (context.settings.processes > 1 and not consumer.has_key_order)
+        consumer = self._consumer
+        self._shares_work = consumer.has_queues or (self._settings.processes > 1 and not consumer.has_key_order)
         if self._shares_work:
-            renewal.every(RELEASE_SECONDS / 2, "release the deliveries behind a slow handler", self._relieve)
+            self._renewal.every(RELEASE_SECONDS / 2, "release the deliveries behind a slow handler", self._relieve)
 
     def step(self) -> Counter[Outcome]:
         """Fetch deliveries unless some are left, and process and acknowledge as many as `BatchSizer` allows."""
@@ -67,22 +48,6 @@ class SerialRunner:
         if not fetched or self._stopping.is_set() or limits.is_paused_by_operator():
             return Counter()
         return self._run(fetched)
-
-    def suspend(self, error: Exception) -> None:
-        """Do nothing: no handler starts between steps."""
-
-    def stop_starting(self) -> None:
-        """Do nothing: a stop request already has that effect."""
-
-    def drain(self) -> None:
-        """Do nothing: no handler runs between steps."""
-
-    def abort(self) -> None:
-        """From another thread: roll back the open transaction."""
-        self._processor.abort()
-
-    def close(self) -> None:
-        """Do nothing: the worker's thread owns all resources."""
 
     def _wait_paused(self, fetched: list[Delivery]) -> None:
         """Keep a stream's fetched events, which preserves their order, and release jobs, retries and suspects."""
@@ -110,7 +75,7 @@ class SerialRunner:
                     self._deliveries.put_back([each for each in self._deliveries.of(RUNNING) if id(each) not in done])
         overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
-        counts = self._settlement.settle(finished, time.monotonic() - self._started)
+        counts = self._settle(finished, time.monotonic() - self._started)
         if overrun and counts and self._shares_work and not self._stopping.is_set():  # slow handlers delay the rest
             self._deliveries.release(FETCHED)
         self._settle_detached()
@@ -127,9 +92,6 @@ class SerialRunner:
     def _relieve(self) -> None:
         """From the renewal thread, during a slow call: release the deliveries after it, and settle those before it."""
         with self._relieving:
-            # The running transaction may pass its lease to an event that was read ahead.
-            if any(row.read_ahead_of for row in leased(self._deliveries.of(FETCHED, RUNNING))):
-                return
             if (others := self._processor.detach(RELEASE_SECONDS)) is None:
                 return
             self._detached += [item for item in others if item.outcome]
@@ -144,4 +106,4 @@ class SerialRunner:
             self._processor.for_another_thread(lambda _: None).confirm(items)
             self._detached = []
             self._deliveries.put_back([item.delivery for item in items if not item.outcome])
-            self._detached_counts += self._settlement.settle([item for item in items if item.outcome], 0.0)
+            self._detached_counts += self._settle([item for item in items if item.outcome], 0.0)

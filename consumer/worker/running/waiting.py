@@ -22,7 +22,7 @@ from consumer.processing.outcomes import LOCKED, PARKED, Item
 
 @dataclass(slots=True, order=True)
 class Entry:
-    """An item and its place in the backlog.
+    """An item and its place among the waiting ones.
 
     Attributes:
         key: Entries with the same key run one at a time, in order. None if the item is unordered.
@@ -37,7 +37,7 @@ class Entry:
     added_at: float = field(compare=False)
 
 
-class Backlog:
+class WaitingItems:
     """Orders the waiting entries, so that only one per key is ready at a time. Not thread-safe.
 
     Attributes:

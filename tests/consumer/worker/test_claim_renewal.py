@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from consumer import Consumer
-from outbox.errors import TransportUnavailable
+from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Claim, MemoryTransport
 from tests.support.clocks import advance_clock, clock_ahead
 from tests.support.waiting import eventually
@@ -201,3 +201,17 @@ def test_long_pending_list_is_scanned_in_pages(start, monkeypatch):
     advance_clock(worker, 60)
     worker.run_once()
     assert requests[3:] == [("a", None), ("b", None)]
+
+
+def test_unusable_stream_does_not_end_the_scan(start, monkeypatch):
+    transport, scanned = MemoryTransport(), []
+
+    def claim(group, consumer, stream, *_):
+        scanned.append(stream)
+        if stream == "a":
+            raise StreamUnusable("its node is down", "ECONN")
+        return Claim([], [], None)
+
+    monkeypatch.setattr(transport, "claim", claim)
+    start(Consumer(GROUP, topics=["a", "b"]), transport).run_once()
+    assert scanned[:2] == ["a", "b"]

@@ -95,7 +95,7 @@ def test_nothing_is_acknowledged_without_a_checkpoint(scene):
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_only_a_stopping_worker_keeps_what_it_failed_to_release(scene, monkeypatch, is_stopping):
+def test_only_a_stopping_worker_repeats_a_failed_release(scene, monkeypatch, is_stopping):
     def fail(*_):
         raise TransportUnavailable("unavailable", "ECONN")
 
@@ -103,8 +103,11 @@ def test_only_a_stopping_worker_keeps_what_it_failed_to_release(scene, monkeypat
     scene.owned.block([scene.b])
     if is_stopping:
         scene.stopping.set()
-    monkeypatch.setattr(scene.transport, "hand_back", fail)
-    with pytest.raises(TransportUnavailable):
-        scene.owned.release(FETCHED, BLOCKED)
-    assert scene.owned.of(RUNNING) == [scene.a]
-    assert scene.owned.of(*UNSTARTED) == ([scene.b, scene.c] if is_stopping else [])
+    with monkeypatch.context() as patched:
+        patched.setattr(scene.transport, "hand_back", fail)
+        with pytest.raises(TransportUnavailable):
+            scene.owned.release(RUNNING, BLOCKED)
+    scene.owned.put_back([scene.a])  # its transaction was rolled back
+    assert scene.owned.of(*State) == [scene.c]
+    scene.owned.release(FETCHED)
+    assert len(scene.released()) == (3 if is_stopping else 1)

@@ -125,6 +125,26 @@ def test_failure_during_the_release_leaves_no_lease_behind(keys):
     keys.expect({"a": list(range(1, 41))}, worker)
 
 
+@concurrent
+def test_stop_during_the_release_leaves_no_lease_behind(keys):
+    """The running transaction passes its lease to the next event, whose row cannot be released meanwhile."""
+    worker, gate = keys.worker(), Gate()
+    block(keys, worker)
+    keys.add("a", 1, 2, 3)
+    parked(keys, worker, 3)
+    worker.close()
+    keys.act_on_dead_letters(dead_letters.discard)
+    worker, keys.during = keys.worker(), gate.hold
+    try:
+        keys.run_until(lambda: gate.inside, worker)
+        worker.stop()
+        worker.hand_back_unstarted()
+    finally:
+        gate.open()
+    worker.close()
+    assert keys.db.execute("SELECT lease, starts FROM message_failures").fetchall() == [(None, 0)] * 2
+
+
 def test_event_that_is_made_due_does_not_overtake_the_dead_letter(keys):
     worker = keys.worker()
     block(keys, worker)
