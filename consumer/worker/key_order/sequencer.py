@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from itertools import takewhile
 
+from consumer.ledger import LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.isolation import SUSPECT_AFTER
@@ -77,8 +78,8 @@ class Sequencer:
         before = self._lanes.streams
         self._wait_for_prefetch()
         self._lanes.rebalance({each.stream for each in claimed(self._deliveries.of(PREFETCHED, FETCHED, RUNNING))})
-        # A lane's new owner takes them from the pending list.
-        self._deliveries.release(BLOCKED, only=lambda each: each.stream not in self._lanes.streams)
+        # A lane's next owner takes them from the pending list, as soon as the running ones have finished.
+        self._deliveries.release(FETCHED, BLOCKED, only=self._is_of_another_lane)
         if gained := self._lanes.streams - before:
             self._behind |= gained
             self._next_scan.trigger()
@@ -144,6 +145,9 @@ class Sequencer:
                 found = self._claim_suspect(stream, cursor)
                 break
         return self._locked.add(self.admit([each for each in found if each.receipt not in owned[each.stream]]))
+
+    def _is_of_another_lane(self, delivery: Delivery) -> bool:
+        return delivery.stream not in self._lanes.streams and not isinstance(delivery, LeasedRetry)
 
     def _claim_suspect(self, stream: str, cursor: str | None) -> list[Delivery]:
         """Claim one entry once it can run in isolation. Only then does its delivery count."""

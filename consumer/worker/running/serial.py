@@ -6,6 +6,7 @@ import threading
 import time
 from collections import Counter
 
+from consumer.ledger import LeasedRetry
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import RELEASE_SECONDS
@@ -76,8 +77,8 @@ class SerialRunner(DeliveryRunner):
         overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
         counts = self._settle(finished, time.monotonic() - self._started)
-        if overrun and counts and self._shares_work and not self._stopping.is_set():  # slow handlers delay the rest
-            self._deliveries.release(FETCHED)
+        if overrun and counts and not self._stopping.is_set():  # slow handlers delay the rest, and all other work
+            self._deliveries.release(FETCHED, only=lambda each: self._shares_work or isinstance(each, LeasedRetry))
         self._settle_detached()
         counts, self._detached_counts = counts + self._detached_counts, Counter()
         return counts

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import heapq
+import logging
 import time
 from collections import deque
 from collections.abc import Hashable, Sequence
@@ -18,6 +19,11 @@ from itertools import count, takewhile
 
 from consumer.processing.key_order import set_aside
 from consumer.processing.outcomes import LOCKED, PARKED, Item
+from outbox.telemetry.repeats import Throttle
+
+_log = logging.getLogger("consumer.worker")
+
+_REMIND_SECONDS = 60.0
 
 
 @dataclass(slots=True, order=True)
@@ -50,7 +56,7 @@ class WaitingItems:
         self.direct: list[Entry] = []
         self._successors: dict[Hashable, deque[Entry]] = {}  # has each key with a ready or running entry
         self._locked: set[Hashable] = set()  # keys with a LOCKED item, until `remove_locked`
-        self._numbers = count()
+        self._numbers, self._hot_key_log = count(), Throttle(_REMIND_SECONDS)
 
     @property
     def ready(self) -> int:
@@ -100,8 +106,10 @@ class WaitingItems:
         """Set aside the waiting items of each `Order.KEY` key whose next item has waited for `seconds`."""
         since = time.monotonic() - seconds
         for successors in self._successors.values():
-            if successors and successors[0].added_at <= since and successors[0].item.ordering_key:
-                set_aside(successor.item for successor in successors)
+            key = successors[0].item.ordering_key if successors and successors[0].added_at <= since else None
+            if key and set_aside(successor.item for successor in successors) and self._hot_key_log.allows():
+                text = "key %r of topic %s is hot: its events are parked as key_blocked, so that other keys can run"
+                _log.info(text, key[1], key[0], extra={"action": "hot_key"})
 
     def clear(self) -> list[Entry]:
         """Remove and return all entries that have not started, in order. Running entries still block their keys."""

@@ -156,7 +156,8 @@ def test_event_that_is_made_due_does_not_overtake_the_dead_letter(keys):
 
 
 @concurrent
-def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch):
+def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch, caplog):
+    caplog.set_level("INFO")
     monkeypatch.setattr("consumer.worker.running.dispatcher._HOT_KEY_SECONDS", 0)
     worker, first, rest = keys.worker(batch_size=10), Gate(), Gate()
     keys.during = lambda event: event.key == "hot" and (rest if event.payload else first).hold(event)
@@ -171,6 +172,7 @@ def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch):
         first.open(), rest.open()
     keys.expect({"hot": list(range(100)), "b": [1, 2]}, worker)
     assert len(keys.calls) == 102
+    assert caplog.text.count("key 'hot' of topic wallets is hot") == 1
 
 
 @concurrent
@@ -210,3 +212,41 @@ def test_keys_in_the_chunk_of_a_slow_handler_continue(keys, monkeypatch):
         gate.open()
     keys.expect(expected | {"slow": [1, 2]}, worker)
     assert len(keys.calls) == 83
+
+
+@pytest.mark.parametrize("keys", [1], indirect=True)
+def test_slow_backlog_takes_turns_with_new_events(keys, monkeypatch):
+    worker = keys.worker()
+    block(keys, worker)
+    keys.add("a", *range(1, 51))
+    parked(keys, worker, 50)
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # every handler is slow
+    keys.act_on_dead_letters(dead_letters.discard)
+    keys.run_until(keys.histories, worker)
+    keys.add("b", 1)
+    keys.expect({"a": list(range(1, 51)), "b": [1]}, worker)
+    assert keys.calls.index(("b", 1)) < 5
+
+
+@concurrent
+def test_lane_moves_without_waiting_for_its_fetched_events(keys):
+    keys.lanes, first_calls, later_calls = 2, Gate(), Gate()
+    names = list({keys.stream_key(name): name for name in "abcdefgh"}.values())
+    keys.during = lambda event: (later_calls if event.payload else first_calls).hold(event)
+    first, second = keys.worker(), keys.worker()
+    for name in names:
+        keys.add(name, *range(10))
+    try:
+        keys.run_until(lambda: first_calls.inside == 2, first)
+
+        def released():
+            pending = [keys.redis.xpending_range(keys.stream_key(name), "wallet", "-", "+", 99) for name in names]
+            return sum(entry["time_since_delivered"] > 600_000 for entries in pending for entry in entries)
+
+        keys.run_until(released, first, second)
+        first_calls.open()
+        keys.run_until(lambda: keys.column("SELECT count(DISTINCT owner) FROM consumer_lanes") == [2], first, second)
+    finally:
+        first_calls.open(), later_calls.open()
+    keys.expect({name: list(range(10)) for name in names}, first, second)
+    assert len(keys.calls) == 20
