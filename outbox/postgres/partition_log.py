@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import time
 
+from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
 
 _log = logging.getLogger("outbox.partitions")
@@ -19,7 +19,7 @@ class MaintenanceLog:
 
     def __init__(self, schema: str, table: str) -> None:
         self._schema, self._table, self._parent = schema, table, f"{schema}.{table}"
-        self._logged_at: dict[str, float] = {}
+        self._throttle = Throttle(_REMIND_SECONDS)
 
     def default_missing(self) -> None:
         self._emit(
@@ -90,7 +90,5 @@ class MaintenanceLog:
         )
 
     def _emit(self, level: int, action: str, message: str, *values: object) -> None:
-        now = time.monotonic()
-        if now - self._logged_at.get(action, -_REMIND_SECONDS) >= _REMIND_SECONDS:
-            self._logged_at[action] = now
+        if self._throttle.allows(action):
             _log.log(level, message, *values, extra={"action": action, "table": self._table})

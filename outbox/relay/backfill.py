@@ -19,6 +19,7 @@ from outbox.relay.epochs import EpochTracker
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row
+from outbox.telemetry.repeats import Throttle
 from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
@@ -43,7 +44,7 @@ class BackfillServer:
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
         self._context, self._streams, self._epochs, self._delayed = context, streams, epochs, delayed
         self._channel = capabilities_of(context.transport).backfills
-        self._full_poll, self._active_poll, self._warning = Timer(), Timer(), Timer()
+        self._full_poll, self._active_poll, self._failure_log = Timer(), Timer(), Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
 
     def run_due(self) -> None:
@@ -159,8 +160,7 @@ class BackfillServer:
         return marker
 
     def _log_failure(self, consumer: str, stream: str, error: TransportError) -> None:
-        if error.code != "BUSY" and self._warning.is_due():
-            self._warning.reset(_REMIND_SECONDS)
+        if error.code != "BUSY" and self._failure_log.allows():
             _log.warning(
                 "cannot backfill stream %s for consumer %s: %s",
                 stream,

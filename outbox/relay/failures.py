@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Collection
 
 from outbox.errors import TransportError
 from outbox.relay.context import RelayContext
 from outbox.telemetry import StreamFailed
+from outbox.telemetry.repeats import Throttle
 
 _log = logging.getLogger("outbox.relay")
 
@@ -22,14 +22,12 @@ class StreamFailures:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
         self.codes: dict[str, str] = {}  # error code per failing stream
-        self._logged_at: dict[str, float] = {}  # when each failure was last logged
+        self._throttle = Throttle(_REMIND_SECONDS)
         self.uninspectable: set[str] = set()  # successful publishing does not clear these streams' failures
 
     def record(self, name: str, error: TransportError) -> None:
         """Record a failure. An unchanged error is logged once per `_REMIND_SECONDS`."""
-        now = time.monotonic()
-        if self.codes.get(name) != error.code or now - self._logged_at.get(name, 0.0) >= _REMIND_SECONDS:
-            self._logged_at[name] = now
+        if self._throttle.allows(name) or self.codes.get(name) != error.code:
             _log.warning(
                 "cannot publish to stream %s (its events remain in the outbox and are retried): %s",
                 name,

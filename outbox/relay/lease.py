@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import time
 from dataclasses import dataclass
 
 import psycopg
@@ -27,6 +26,7 @@ from outbox.settings import RelaySettings
 from outbox.settings.redis_url import RedisAddress
 from outbox.store import Connection, Store, is_readable, moves
 from outbox.store.leases import Database, LeaseRecord
+from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
 from outbox.transport import Marker, Transport
 from outbox.transport.capabilities import capabilities_of
@@ -52,7 +52,7 @@ class PublisherLease:
         self._target = _target(context.settings)
         self._timer = Timer()
         self._watch: tuple[bool, int] | None = None  # while refused: whether Redis has a lease, and since when
-        self._logged: tuple[Refusal | None, float] = (None, 0.0)
+        self._refusal_log = Throttle(_REMIND_SECONDS)
         self._warned = False
 
     def hold(self, connection: Connection, *, reloading: bool) -> None:
@@ -153,9 +153,9 @@ class PublisherLease:
                 raise StaleRelay(name, found.epoch, epoch)
 
     def _log_refusal(self, refusal: Refusal) -> None:
-        if refusal == self._logged[0] and time.monotonic() < self._logged[1] + _REMIND_SECONDS:
+        self._refusal_log.retain([refusal])
+        if not self._refusal_log.allows(refusal):
             return
-        self._logged = refusal, time.monotonic()
         if refusal.reason == "waiting":
             _log.warning("%s", refusal, extra={"action": "lease_waiting"})
         else:
