@@ -43,6 +43,10 @@ if barrier := os.environ.get("BARRIER"):
     while len(os.listdir(barrier)) < 8:
         time.sleep(0.002)
 
+if os.environ.get("GATE"):  # what a gated worker owns must not depend on how long the test takes
+    from consumer.worker.running import serial
+    serial.RELEASE_SECONDS = 3600
+
 @wallet.on("credited", raw=True)
 def credit(event, connection):
     with open(os.environ["STARTS"], "a") as starts:

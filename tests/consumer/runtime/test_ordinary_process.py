@@ -344,9 +344,9 @@ LONG_JOB = """
         AWAIT wait_for("go")
 """
 STUCK_LOOP = """
-    from consumer.worker.maintenance import Maintenance
-    run_due = Maintenance.run_due
-    Maintenance.run_due = lambda self: threading.Event().wait(120) if Path("stuck").exists() else run_due(self)
+    from consumer.worker import Worker
+    run_once = Worker.run_once
+    Worker.run_once = lambda self: threading.Event().wait(120) if Path("stuck").exists() else run_once(self)
 """
 
 

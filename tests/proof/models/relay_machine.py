@@ -15,10 +15,11 @@ from outbox import record, scheduler
 from outbox.envelope import ROW
 from outbox.errors import StaleRelay
 from outbox.operations import new_epoch
-from outbox.postgres import partition_log, partitions
-from outbox.relay import catch_up, context, failures, inspection, loop, publisher, succession
+from outbox.postgres import partitions
+from outbox.relay import catch_up, context, inspection, loop, publisher, succession
 from outbox.settings import RelaySettings
 from outbox.store import Store
+from outbox.telemetry import repeats
 from outbox.transport import stream_of, streams_of, topic_of
 from tests.proof.models.promises import Event, Outbox
 from tests.proof.models.running import FaultMachine, one_of
@@ -59,7 +60,7 @@ class RelayMachine(FaultMachine):
     def __init__(self) -> None:
         super().__init__()
         self.clock = Clock()
-        modules = (scheduler, catch_up, context, failures, inspection, loop, publisher, partition_log, partitions)
+        modules = (scheduler, catch_up, context, repeats, inspection, loop, publisher, partitions)
         self._patches: list[Any] = [mock.patch.object(module, "time", self.clock) for module in modules]
         # The lease expires by the Redis clock, which the model does not control.
         self._patches.append(mock.patch.object(succession, "EXPIRY_SECONDS", 0))
