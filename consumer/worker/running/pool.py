@@ -31,6 +31,8 @@ from outbox.transport.types import bytes_of
 
 #: Target duration of a chunk, and the duration after which it starts no further item.
 _CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
+#: Duration of a call after which the other items leave its chunk. Waiting for the GIL must not reach it.
+_SLOW_SECONDS = 0.5
 #: Chunks that start together also finish together, and then queue for the GIL while their connections are idle. Starts
 #: are therefore spaced by this share of their average interval, up to a limit in seconds.
 _SPACING_SHARE, _MAX_SPACING_SECONDS = 0.85, 0.0025
@@ -115,7 +117,7 @@ class HandlerPool:
         detached: list[Entry] = []
         with self._changed:
             for processor, entries in self._chunks.items():
-                if len(entries) > 1 and (others := set(processor.detach(_MAX_CHUNK_SECONDS) or ())):
+                if len(entries) > 1 and (others := set(processor.detach(_SLOW_SECONDS) or ())):
                     detached += [entry for entry in entries if entry.item in others]
                     entries[:] = [entry for entry in entries if entry.item not in others]
             self._running += bool(detached)
