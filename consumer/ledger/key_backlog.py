@@ -8,6 +8,8 @@ Invariants:
   reason ``key_blocked`` and no due time.
 * The transaction that finishes an event removes it and makes the next one due. `KeyBacklog.sweep` covers every other
   way for an event to become first, such as a discard or a concurrent parking, so operators need not touch this table.
+
+`ProcessedMessages.insert_from_backlog` combines `lock_if_first` and `finish` in one statement. Change them together.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class Transactions:
         return self._begun is not None and self.is_connected
 
     def begin(self, unit: Unit) -> InsertResult | None:
-        """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
+        """Begin a unit's transaction. If the unit has a `first_statement`, also execute it and return its result."""
         if self._begun and self._begun[0] is not unit:
             self.rollback()
         self.is_reused = _USED in self._connect().info

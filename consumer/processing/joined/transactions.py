@@ -76,7 +76,7 @@ class JoinedTransactions:
         return not (self._is_lost or (self._driver and self._driver.is_closed))
 
     def begin(self, unit: Unit) -> InsertResult | None:
-        """Begin a unit's transaction. For a single new event, also insert its ledger row and return the result."""
+        """Begin a unit's transaction. If the unit has a `first_statement`, also execute it and return its result."""
         self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain or (self._begun and self._begun[0] is not unit):
             self.rollback()
@@ -246,7 +246,7 @@ class JoinedTransactions:
             driver.release(self._is_lost)
 
     def _opening(self, unit: Unit) -> list[str]:
-        """Return the statements that prepare a single new event. The last one's row count is the `InsertResult`."""
+        """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
         insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
         return self._scripts.script(insert, FIRST_SAVEPOINT) if insert else []
 
