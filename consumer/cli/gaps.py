@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from typing import Annotated, Any
 
 import typer
 
-from consumer.cli.options import Name, OptionalName, Schema, Yes, open_operations
+from consumer.cli.options import Name, OptionalName, Schema, Yes, load_settings, open_operations
 from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.gaps import Gap, Gaps, list_gaps
+from consumer.ledger.gaps import Gap, Gaps, list_gaps, pending_streams
 from outbox.cli.commands import Json, confirmed, reject_json_prompt
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportError
 from outbox.text.formatting import plain
+from outbox.transport import Router
 
 app = typer.Typer(name="gaps", help="List and dismiss ranges of events that a consumer may lack.", no_args_is_help=True)
 
@@ -72,6 +74,8 @@ def dismiss(
         found = [gap for gap in gaps.all(connection) if stream in (None, gap.stream)]
         selected = [gap for gap in found if pending or gap.state != "pending"]
         if not selected:
+            if pending:  # a worker may have stopped between closing a gap and reporting that
+                _report_pending(name, gaps.all(connection))
             hint = "; pass --pending to cancel its backfill" if found else "; see: consumer gaps list"
             where = f" in stream {stream!r}" if stream else ""
             raise SettingsError(f"consumer {name!r} has no gap to dismiss{where}{hint}")
@@ -79,4 +83,20 @@ def dismiss(
         if not (yes or confirmed(f"Dismiss the gaps of consumer {name} in {streams} without delivering their events?")):
             raise typer.Abort
         dismissed = sum(gaps.dismiss(connection, gap) for gap in selected)
+        if pending:
+            _report_pending(name, gaps.all(connection))
     typer.echo(json.dumps({"consumer": name, "dismissed": dismissed}) if as_json else f"gaps dismissed: {dismissed}")
+
+
+def _report_pending(name: str, gaps: list[Gap]) -> None:
+    """Tell the relay which gaps remain, because no worker may be running to do so."""
+    try:
+        settings = load_settings(None)
+        url, timeout = settings.redis_url.get_secret_value(), settings.redis_timeout_seconds
+        with closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=timeout)) as transport:
+            transport.lists.reports.write_pending_gaps(name, pending_streams(gaps))
+    except (SettingsError, TransportError) as error:
+        typer.echo(
+            f"cannot notify the relay, so retention waits until a worker runs or you repeat this command: {error}",
+            err=True,
+        )

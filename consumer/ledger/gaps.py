@@ -79,6 +79,11 @@ def list_gaps(connection: Connection, schema: str, consumer: str | None = None) 
     return [Gap(*row) for row in execute(connection, qualify(schema, statement), (consumer,), binary=True)]
 
 
+def pending_streams(gaps: Iterable[Gap]) -> list[str]:
+    """Return the streams whose events the outbox must retain for a backfill."""
+    return [gap.stream for gap in gaps if gap.state == "pending"]
+
+
 class Gaps(ConsumerQueries):
     """The gaps of one consumer. Every statement uses a primary key."""
 

@@ -48,6 +48,9 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
             yield from _queue_lines(queue, stream.groups)
         else:
             yield from map(_group_line, stream.groups)
+        for group in stream.groups:
+            if group.backfill_seconds is not None:
+                yield f"  retention waits for the backfill of {plain(group.name)} ({_seconds(group.backfill_seconds)})"
     for topic in found.unknown_topics:
         yield ""
         yield f"stream {plain(topic)}  nothing recorded yet"

@@ -30,6 +30,7 @@ class GroupStatus:
         waiting: Events waiting for a retry, a handler or an earlier version. None as for `dead`.
         orphaned: A queue's pending jobs with an expired or lost claim; see `QueueStatus`. None if the group is not in
             Redis.
+        backfill_seconds: For how long retention has waited for the consumer's pending gap. None if it has none.
     """
 
     name: str
@@ -45,6 +46,7 @@ class GroupStatus:
     dead: int | None
     waiting: int | None
     orphaned: int | None
+    backfill_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

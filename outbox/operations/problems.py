@@ -324,6 +324,21 @@ def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
             )
 
 
+def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    for stream in found.status.streams:
+        for group in stream.groups:
+            # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
+            if group.backfill_seconds is not None and group.backfill_seconds > thresholds.max_age_seconds:
+                yield warning(
+                    "cleanup-delayed",
+                    f"cleanup of {_source(stream.stream)} has waited {format_duration(group.backfill_seconds)} for "
+                    f"the backfill of consumer {group.name}",
+                    "Keep the consumer running until it finishes. To cancel the backfill, run `consumer gaps dismiss "
+                    f"{group.name} --stream {stream.stream} --pending`. If the consumer is decommissioned, run "
+                    f"`outbox drop-group {group.name}`.",
+                )
+
+
 def _unknown_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
     status = found.status
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
@@ -363,6 +378,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _backlogs,
     _streams,
     _groups,
+    _cleanup,
     _unknown_topics,
     _unread_topics,
     _transactions,

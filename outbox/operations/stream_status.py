@@ -93,6 +93,7 @@ def collect_status(
         lambda: _StoredState(
             groups_by_stream(store.groups.all(connection)),
             store.groups.ages(connection),
+            store.groups.backfill_ages(connection),
             store.pauses.all(connection),
             *count_failures(connection, consumer_schema, counted),
         )
@@ -150,6 +151,7 @@ class _StoredState:
 
     groups: Mapping[str, Mapping[str, int]]  # last fully acknowledged batch, by stream and group
     ages: Mapping[tuple[str, str], float]
+    backfill_ages: Mapping[tuple[str, str], float | None]
     pauses: Mapping[str, StoredPause]
     dead: Counts | None
     waiting: Counts | None
@@ -231,6 +233,7 @@ def _stream_status(
                 group is not None if observed.responded else None,
                 *stored.failure_counts(stream, name),
                 group.orphaned if group else None,
+                stored.backfill_ages.get((stream, name)),
             )
         )
     pause = stored.pauses.get(stream)

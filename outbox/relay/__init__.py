@@ -13,6 +13,7 @@ batch number stands by and retries later.
 * `inspection`, `trimming`: recording group progress and trimming streams.
 * `delayed_jobs`: keeping long-delayed jobs outside the outbox.
 * `maintenance`, `retention`: creating partitions and removing expired events.
+* `pending_gaps`: tracking the gaps for which retention waits.
 * `context`, `streams`, `failures`: shared connections and cached stream state.
 """
 

@@ -197,8 +197,7 @@ class Relay:
         self._drain(counts)
         self._backpressure.write_pauses(self._context.connect())
         self._backfills.run_due()
-        if self._maintenance.retention_timer.is_due():
-            self._maintenance.apply_retention()
+        self._maintenance.run_due()
 
     def _drain(self, counts: Counts) -> None:
         """Seal and publish until the outbox is drained or a stream check is due.

@@ -9,7 +9,9 @@ import logging
 
 import psycopg
 
+from outbox.errors import TransportError
 from outbox.relay.context import RelayContext
+from outbox.relay.pending_gaps import PendingGaps
 from outbox.relay.retention import purge_expired
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
@@ -32,6 +34,7 @@ class OutboxMaintenance:
         self._context = context
         self._streams = streams
         self._sealer = sealer
+        self._pending_gaps = PendingGaps(context)
         self.partition_timer = Timer()
         self.retention_timer = Timer()
 
@@ -52,11 +55,26 @@ class OutboxMaintenance:
                 extra={"action": "partitions_denied"},
             )
 
-    def apply_retention(self) -> None:
+    def run_due(self) -> None:
+        """Record the consumers' pending gaps and apply retention, each if it is due."""
+        if not (self.retention_timer.is_due() or self._pending_gaps.timer.is_due()):
+            return
+        try:
+            awaiting_backfill = self._pending_gaps.refresh()
+        except TransportError:  # in a cluster, the streams may be available without the reports
+            self.retention_timer.reset(_RETENTION_SECONDS)
+            return
+        if self.retention_timer.is_due():
+            self._apply_retention(awaiting_backfill)
+
+    def _apply_retention(self, awaiting_backfill: set[str]) -> None:
         """Apply `outbox.relay.retention` up to the batch that every stream has and every group has acknowledged."""
         self.retention_timer.reset(_RETENTION_SECONDS)
         connection = self._context.connect()
-        seq = min((stream.settled for stream in self._streams.values()), default=float("inf"))
+        seq = min(
+            (0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()),
+            default=float("inf"),
+        )
         if seq >= self._sealer.seq:
             settled, before = self._sealer.window, self._sealer.seq
         elif batch := self._context.store.batches.up_to(connection, int(seq)):

@@ -86,3 +86,23 @@ class GroupQueries:
             """)
         )
         return {(stream, name): age for stream, name, age in rows}
+
+    def backfill_ages(self, connection: Connection) -> dict[tuple[str, str], float | None]:
+        """Return for how many seconds each group has had a pending gap, by stream and group. None if it has none."""
+        rows = connection.execute(
+            self._sql("""
+            SELECT stream, name, extract(epoch FROM clock_timestamp() - backfill_since)::float8
+            FROM {outbox_group} WHERE {fence}
+            """)
+        )
+        return {(stream, name): age for stream, name, age in rows}
+
+    def set_backfill(self, connection: Connection, stream: str, name: str, pending: bool) -> None:
+        """Record whether a declared group has a pending gap. Uses outbox_group_pkey."""
+        connection.execute(
+            self._sql("""
+            UPDATE {outbox_group} SET backfill_since = CASE WHEN %s THEN coalesce(backfill_since, clock_timestamp()) END
+            WHERE stream = %s AND name = %s AND {fence}
+            """),
+            (pending, stream, name),
+        )

@@ -2,7 +2,8 @@
 
 The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. A worker
 whose database is refused writes the field ``NAME refused`` instead, which the accepted workers do not overwrite.
-Reports are advisory: delivery never depends on them. They contain no payloads or error messages.
+The field ``NAME gaps`` lists the streams with pending gaps, for retention (`outbox.relay.pending_gaps`).
+Delivery never depends on reports. They contain no payloads or error messages.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from outbox.errors import StreamUnusable
 from outbox.transport.redis.servers import Servers, run_command
@@ -26,6 +27,7 @@ RECENT_SECONDS: Final = 300.0
 CURRENT_REPORT_SECONDS: Final = 60.0
 
 _REFUSED: Final = " refused"
+_GAPS: Final = " gaps"
 _WRITE: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
 _READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
 
@@ -94,6 +96,14 @@ class ConsumerStatus:
         return self.reported_seconds is not None and self.reported_seconds <= CURRENT_REPORT_SECONDS
 
 
+@dataclass(frozen=True, slots=True)
+class PendingGapReport:
+    """The streams in which a consumer had a pending gap `seconds` ago."""
+
+    streams: frozenset[str]
+    seconds: float
+
+
 class ConsumerReports:
     """Reads and writes the reports. Every method raises `TransportError` if Redis fails."""
 
@@ -128,6 +138,22 @@ class ConsumerReports:
         """Report that one of a consumer's databases is refused as a copy."""
         self.write(name + _REFUSED, topics, (), None)
 
+    def write_pending_gaps(self, name: str, streams: Sequence[str]) -> None:
+        """Replace the list of streams in which a consumer has a pending gap."""
+        text = json.dumps({"streams": list(streams)})
+        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name + _GAPS, text))
+
+    def read_pending_gaps(self) -> dict[str, PendingGapReport]:
+        """Return what `write_pending_gaps` wrote, by consumer. See `read`."""
+        now, values = self._read_all()
+        reports = {}
+        for raw, value in values.items():
+            with suppress(ValueError, KeyError, TypeError, OverflowError):
+                if (name := raw.decode()).endswith(_GAPS):
+                    age, report = _decode(value, now)
+                    reports[name.removesuffix(_GAPS)] = PendingGapReport(frozenset(map(str, report["streams"])), age)
+        return reports
+
     def read(self) -> dict[str, ConsumerStatus]:
         """Return the reports by consumer. Skips malformed ones, and returns none if the ACL denies access."""
         now, values = self._read_all()
@@ -158,15 +184,21 @@ class ConsumerReports:
 
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
+        fields = name, name + _REFUSED, name + _GAPS
         try:
-            return bool(run_command(self._servers, self._key, (b"HDEL", self._key, name, name + _REFUSED)))
+            return bool(run_command(self._servers, self._key, (b"HDEL", self._key, *fields)))
         except StreamUnusable:
             return False
 
 
-def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
+def _decode(value: bytes, now: int) -> tuple[float, Any]:
+    """Return a field's age in seconds and its JSON object."""
     written_at, _, text = value.partition(b" ")
-    age, report = float(max(0, now - int(written_at))), json.loads(text)
+    return float(max(0, now - int(written_at))), json.loads(text)
+
+
+def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
+    age, report = _decode(value, now)
     failures = [
         FailureSummary(
             str(each["stream"]),

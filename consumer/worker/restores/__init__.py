@@ -1,1 +1,4 @@
-"""`checkpoints` and `takeover` detect a restored or copied database; `gaps` and `backfill` complete it."""
+"""Restored and copied databases.
+
+`checkpoints` and `takeover` detect one; `gaps` and `backfill` complete it; `retention` has the outbox wait meanwhile.
+"""

@@ -19,6 +19,7 @@ from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.backfill import Backfiller, request_for
+from consumer.worker.restores.retention import PendingGapReporter
 from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
 from outbox.scheduler import Timer
@@ -81,6 +82,7 @@ class GapTracker:
         self._observe, self._subscription, self._gateway = context.observe, subscription, context.gateway
         self._ledger = context.gateway.ledger
         self._backfiller = Backfiller(context, self._ledger)
+        self._pending_gaps = PendingGapReporter(context)
         self._timer, self._denial_log, self._gaps_log = Timer(), Throttle(), Throttle(_REMIND_SECONDS)
         self._requests: dict[uuid.UUID, _Request] = {}
         self._awaiting_backfill: set[str] = set()  # streams whose older events come first
@@ -136,7 +138,9 @@ class GapTracker:
     def _load(self, connection: Connection) -> list[Gap]:
         """Return the gaps of this worker's streams, after resolving the skipped ones that need no report."""
         gaps, changed = self._ledger.gaps, False
-        found = [gap for gap in gaps.all(connection) if gap.stream in self._subscription.streams]
+        stored = gaps.all(connection)
+        self._pending_gaps.report(stored)
+        found = [gap for gap in stored if gap.stream in self._subscription.streams]
         for gap in found:
             if gap.state != "skipped":
                 continue

@@ -49,6 +49,8 @@ def short_intervals_and_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackfillHarness]:
     monkeypatch.setenv("DATABASE_URL", database_url)
+    monkeypatch.setenv("REDIS_URL", redis_url)
+    monkeypatch.setenv("OUTBOX_KEY_PREFIX", prefix)
     with BackfillHarness(database_url, redis_url, prefix) as created:
         yield created
 

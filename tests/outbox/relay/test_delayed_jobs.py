@@ -50,7 +50,8 @@ class Site(BackfillHarness):
         for _ in range(4):
             time.sleep(0.002)  # makes its timers due
             drain(relay)
-        relay._maintenance.apply_retention()
+        relay._maintenance.retention_timer.trigger()
+        relay._maintenance.run_due()
 
     def work(self) -> Counter[uuid.UUID]:
         worker = self.start_worker(CLERK)
