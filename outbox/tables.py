@@ -145,7 +145,7 @@ def metadata(schema: str = "public") -> MetaData:
             Boolean,
             nullable=False,
             server_default=text("false"),
-            doc="whether it began with the adoption of a moved outbox, which restarts batch numbers",
+            doc="whether it began with the adoption of a moved outbox",
         ),
         info={
             "doc": "Epochs. A new one begins when the database may have reverted to an earlier state (failover, "

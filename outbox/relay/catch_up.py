@@ -45,7 +45,7 @@ class CatchUp:
         self._epochs = epochs
         self._backpressure = backpressure
         self._failures = failures
-        self._lost_events = LostEventReporter(context, streams, epochs, failures)
+        self._lost_events = LostEventReporter(context, streams, failures)
 
     def check_markers(self, counts: Counts) -> None:
         """Check every stream's marker and catch up the streams that are behind."""

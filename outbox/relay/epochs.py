@@ -12,7 +12,7 @@ from outbox.envelope import Run
 from outbox.errors import AlreadySealed, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams, check_marker_owners
-from outbox.store import Batch, Connection, Store, StreamPart, moves
+from outbox.store import Batch, Connection, StreamPart, moves
 from outbox.transport import Marker, Part
 
 _log = logging.getLogger("outbox.relay")
@@ -29,7 +29,6 @@ class EpochTracker:
         self._streams = streams
         self.identity = ""  # see `EpochQueries.identity`
         self.current = 1
-        self._newest_before_adoption: int | None = None  # known only to the relay that adopted the outbox
 
     def load(self, connection: Connection) -> None:
         """Adopt the outbox if it was moved, pin the store to this server, and load the epoch."""
@@ -56,18 +55,9 @@ class EpochTracker:
     def _adopt(self, connection: Connection) -> None:
         self._context.heartbeat.enter_operation("the adoption of a restored outbox", _ADOPTION_SECONDS)
         try:
-            # The relay's own store may still be pinned to the previous server, and would reject the statement.
-            heads = Store(self._context.store.schema).batches.heads(connection)
-            self._newest_before_adoption = max((head.seq for head in heads), default=None)
             moves.adopt(connection, self._context.store.schema, self._context.store.epochs.timeline(connection))
         finally:
             self._context.heartbeat.exit_operation()
-
-    def was_lost(self, connection: Connection, unknown: Marker) -> bool:
-        """Return whether a batch that the database lacks was lost in a restore, and not deleted by an adoption."""
-        if not self._context.store.epochs.adopted_after(connection, unknown.epoch):
-            return True
-        return self._newest_before_adoption is not None and unknown.seq > self._newest_before_adoption
 
     def marker(self, batch: Batch) -> Marker:
         """Return a batch's marker in the current epoch."""

@@ -8,7 +8,6 @@ import psycopg
 
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.context import RelayContext
-from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
 from outbox.store import Connection, read_only_transaction
@@ -27,10 +26,9 @@ _SCAN_TIMEOUT_SECONDS = 5.0
 class LostEventReporter:
     """Compares a stream with the outbox, once per marker."""
 
-    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, failures: StreamFailures) -> None:
+    def __init__(self, context: RelayContext, streams: Streams, failures: StreamFailures) -> None:
         self._context = context
         self._streams = streams
-        self._epochs = epochs
         self._failures = failures
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
@@ -58,7 +56,7 @@ class LostEventReporter:
         except psycopg.errors.QueryCanceled:
             self._scan_timed_out = True
         self._reported[name] = found
-        if not published and self._epochs.was_lost(connection, found):
+        if not published:
             lost = None
         if lost == []:
             return

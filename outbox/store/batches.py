@@ -100,7 +100,7 @@ class BatchQueries:
         return self.up_to(connection, 2**63 - 1)
 
     def newest_valid(self, connection: Connection) -> Batch | None:
-        """The newest batch, or None in a moved outbox, where every event has to be sealed again."""
+        """The newest batch, or None in a moved outbox, whose snapshots are invalid until it is adopted."""
         return None if moves.locate(connection, self._sql.schema).moved else self.newest(connection)
 
     def oldest_seq(self, connection: Connection) -> int | None:

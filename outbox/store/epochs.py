@@ -27,11 +27,6 @@ class EpochQueries:
         assert row is not None
         return int(row[0] or 1)
 
-    def adopted_after(self, connection: Connection, epoch: int) -> bool:
-        """Return whether a later epoch began with an adoption, which deletes all batches."""
-        statement = "SELECT FROM {outbox_epoch} WHERE epoch > %s AND adopted"
-        return connection.execute(self._sql(statement), (epoch,)).fetchone() is not None
-
     def identity(self, connection: Connection) -> str:
         """Return the outbox's identity: the start time of its first epoch, in microseconds.
 

@@ -1,6 +1,6 @@
 """Consumer group progress, stored in PostgreSQL to survive a total loss of Redis data.
 
-Invariant: ``acked`` never decreases, except when `outbox.store.moves` resets it.
+Invariant: ``acked`` never decreases, except when `outbox.store.moves` finds that its batch was not copied.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Transaction ids and snapshots are valid only in the cluster that issued them. El
 that an old snapshot treats as already published. Snapshots exist in two places:
 
 * In sealed batches. Each batch stores the id of the transaction that inserted it, which equals the row's ``xmin``
-  until a dump or logical replication inserts the row again. `locate` compares them; `adopt` discards the batches.
+  until a dump or logical replication inserts the row again. `locate` compares them; `adopt` replaces the ids.
 * In a relay's memory. A pooler can switch servers between any two statements, so each statement that depends on the
   relay's state contains a `fence`.
 
@@ -29,6 +29,8 @@ _log = logging.getLogger("outbox.relay")  # the name is public: applications con
 
 #: Longest time for which a frozen relay can hold the adoption lock.
 _IDLE_TIMEOUT_SECONDS = 2
+#: Transaction ids that an adoption uses up per statement, which must end within any ``statement_timeout``.
+_IDS_PER_STATEMENT = 10_000
 
 #: Reported by status and doctor until a relay has adopted the outbox.
 NOT_ADOPTED: Final = (
@@ -69,6 +71,71 @@ _FENCE: Final = """(
          AND NOT EXISTS (SELECT FROM {outbox_epoch} WHERE epoch > {epoch} AND adopted)
         THEN 'true' ELSE {changed} END
 )::boolean"""
+
+# `_RENUMBER` needs id 1, one finished id per batch, and one more as the bound of the last snapshot.
+_MISSING_IDS: Final = """
+    SELECT (SELECT coalesce(max(seq) - min(seq) + 1, 0) FROM {outbox_batch}) + 2
+           + (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot()))
+           - least(pg_snapshot_xmax(pg_current_snapshot()), pg_current_xact_id())::text::bigint
+"""
+
+# A copy that is not one snapshot can have a batch without its streams, or progress without its batches.
+_DISCARD_INCOMPLETE: Final = (
+    """
+    DELETE FROM {outbox_batch} WHERE seq >= (
+        SELECT min(seq) FROM (SELECT seq FROM {outbox_batch} EXCEPT SELECT seq FROM {outbox_stream}) AS incomplete)
+    """,
+    "DELETE FROM {outbox_stream} WHERE seq > (SELECT coalesce(max(seq), 0) FROM {outbox_batch})",
+    """
+    UPDATE {outbox_group} SET acked = newest
+    FROM (SELECT coalesce(max(seq), 0) AS newest FROM {outbox_batch}) AS batches WHERE acked > newest
+    """,
+)
+
+# The copied ids and snapshots still agree with each other, so they identify each batch's events one last time. Each
+# batch then becomes a window with a single id from this cluster's past. One statement, because a transaction that is
+# running in its snapshot keeps its id, which therefore must not be visible in any batch.
+_RENUMBER: Final = """
+    WITH running AS (
+        SELECT x::text::bigint AS id FROM pg_snapshot_xip(pg_current_snapshot()) x
+    ), oldest AS (
+        SELECT * FROM {outbox_batch} ORDER BY seq LIMIT 1
+    ), ids AS (
+        SELECT id, (SELECT seq FROM oldest) + row_number() OVER (ORDER BY id) - 1 AS seq
+        FROM generate_series(
+            2, (SELECT max(seq) - min(seq) + 2 FROM {outbox_batch}) + (SELECT count(*) FROM running)) AS id
+        WHERE id NOT IN (SELECT id FROM running)
+    ), candidates AS (
+        SELECT position, id FROM ids JOIN {outbox_batch} b USING (seq), LATERAL (
+            SELECT position FROM {outbox}
+            WHERE position > b.after AND position <= b.last
+              AND NOT pg_visible_in_snapshot(xid, b.prev) AND pg_visible_in_snapshot(xid, b.snap)
+            OFFSET 0  -- keeps the range scan per batch
+        ) AS sealed
+        UNION ALL
+        -- Other events are unsealed, unless retention has deleted their batch. The id alone does not show that,
+        -- because an event that was recorded in this cluster can have any id.
+        SELECT position, CASE
+            WHEN (pg_visible_in_snapshot(xid, prev) OR pg_visible_in_snapshot(xid, snap) AND position <= after)
+             AND created_at <= sealed_at AND position <= (SELECT max(last) FROM {outbox_batch})
+            THEN 1 ELSE pg_current_xact_id()::text::bigint END
+        FROM {outbox} LEFT JOIN oldest ON true
+    ), renumbered AS (
+        UPDATE {outbox} o SET xid = new.id::text::xid8
+        FROM (SELECT position, min(id) AS id FROM candidates GROUP BY position) AS new WHERE o.position = new.position
+    ), deleted AS (
+        -- The relay's role cannot update batches.
+        DELETE FROM {outbox_batch} b USING ids WHERE b.seq = ids.seq RETURNING b.*, id
+    )
+    INSERT INTO {outbox_batch} (seq, token, epoch, prev, snap, after, last, done, events, sealed_at, sealed_by)
+    SELECT seq, token, epoch, concat(least(first, id), ':', id, ':', xip)::pg_snapshot,
+           concat(least(first, id + 1), ':', id + 1, ':', xip)::pg_snapshot,
+           after, last, true, events, sealed_at, pg_current_xact_id()
+    FROM deleted, LATERAL (
+        SELECT min(r.id) AS first, string_agg(r.id::text, ',' ORDER BY r.id) AS xip
+        FROM running r WHERE r.id < deleted.id
+    ) AS earlier
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,9 +187,11 @@ def fenced() -> Iterator[None]:
 
 
 def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None) -> None:
-    """Reset a moved outbox so that every retained event is published in a new epoch, in order of position.
+    """Give a moved outbox transaction ids and snapshots of this cluster, and open an epoch.
 
-    Runs in one transaction, which blocks other relays but not producers. Does nothing if another relay was first.
+    Every batch keeps its number, token and events, so the groups' progress and the consumers' positions remain valid.
+    The change is one transaction, which blocks other relays but not producers. Does nothing if another relay was first,
+    or if batches are still being copied.
 
     Args:
         connection: In autocommit mode.
@@ -132,29 +201,29 @@ def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None
     def execute(statement: LiteralString) -> psycopg.Cursor[Any]:
         return connection.execute(_compose(statement, schema, timeline=timeline))
 
+    def missing_ids() -> int:
+        [(missing,)] = execute(_MISSING_IDS).fetchall()
+        return int(missing)
+
+    while (missing := missing_ids()) > 0:  # a new cluster can have run fewer transactions than there are batches
+        use_ids = sql.SQL("DO $$ BEGIN FOR i IN 1..{} LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$")
+        connection.execute(use_ids.format(min(missing, _IDS_PER_STATEMENT)))
     with connection.transaction():
         milliseconds = round(_IDLE_TIMEOUT_SECONDS * 1000)
         connection.execute(sql.SQL("SET LOCAL idle_in_transaction_session_timeout = {}").format(milliseconds))
         execute("LOCK TABLE {outbox_batch} IN ACCESS EXCLUSIVE MODE")
-        if not locate(connection, schema).moved:
+        if not locate(connection, schema).moved or missing_ids() > 0:
             return
-        # Ids that are unassigned or still running here would keep their events out of the first window.
-        execute("""
-            UPDATE {outbox} SET xid = pg_current_xact_id()
-            WHERE xid >= pg_snapshot_xmin(pg_current_snapshot())
-              AND NOT pg_visible_in_snapshot(xid, pg_current_snapshot())
-        """)
-        execute("DELETE FROM {outbox_stream}")
-        execute("DELETE FROM {outbox_batch}")
-        execute("UPDATE {outbox_group} SET acked = 0")
+        for statement in (*_DISCARD_INCOMPLETE, _RENUMBER):
+            execute(statement)
         execute("""
             INSERT INTO {outbox_epoch} (epoch, timeline, adopted)
             SELECT max(epoch) + 1, {timeline}, true FROM {outbox_epoch}
         """)
         [(events,)] = execute("SELECT count(*) FROM {outbox}").fetchall()
     _log.error(
-        "the outbox was moved or restored from a dump: publishing all %d retained events in a new epoch; "
-        "consumers skip those they have already applied",
+        "the outbox was moved or restored from a dump: adopted its %d retained events in a new epoch; "
+        "republishing unacknowledged events",
         events,
         extra={"action": "rebased", "events": events},
     )

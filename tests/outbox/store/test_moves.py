@@ -83,6 +83,11 @@ def assert_published(harness: RelayHarness) -> None:
     assert list(dict.fromkeys(harness.ids())) == harness.outbox()
 
 
+def copy(old: RelayHarness, new: RelayHarness, binaries: Path, *options: str) -> None:
+    dump = subprocess.check_output([binaries / "pg_dump", *options, old.database_url])
+    subprocess.check_output([binaries / "psql", "-X", "-vON_ERROR_STOP=1", new.database_url], input=dump)
+
+
 class Move:
     """An outbox, and an empty database in a cluster whose transaction counter is `GAP` behind."""
 
@@ -98,8 +103,7 @@ class Move:
         self.old.write()
 
     def restore(self, *options: str) -> None:
-        dump = subprocess.check_output([self._binaries / "pg_dump", *options, self.old.database_url])
-        subprocess.check_output([self._binaries / "psql", "-X", "-vON_ERROR_STOP=1", self.new.database_url], input=dump)
+        copy(self.old, self.new, self._binaries, *options)
 
     def overtake(self) -> None:
         """Commit one event before and one after the new counter passes the old one."""
@@ -229,6 +233,70 @@ def test_copied_id_of_a_running_transaction_does_not_reorder_events(move: Move) 
     assert_published(move.new)
 
 
+def batches(harness: RelayHarness) -> list[tuple[int, str, list[str]]]:
+    """Return the number, token and event IDs of each batch."""
+    store = Store()
+    return [
+        (batch.seq, batch.token, [row[1] for row in store.windows.read_batch(harness.db, batch, TOPIC)])
+        for batch, _ in store.batches.of_stream(harness.db, TOPIC, 0, 10_000)
+    ]
+
+
+@pytest.mark.parametrize("new_counter", ["behind", "ahead"])
+@every_version
+def test_batches_keep_their_events_through_two_moves(move: Move, new_counter: str) -> None:
+    old, new, relay = move.old, move.new, move.old.relay(batch_rows=2)
+    old.write(3)
+    late = old.write(connection=(slow := old.connect()))
+    unsealed = old.write(connection=(slower := old.connect()))
+    old.write(3)
+    drain(relay)
+    slow.commit()
+    old.write(2)
+    drain(relay)
+    slower.commit()
+    old.db.execute("DELETE FROM public.outbox_stream WHERE seq = 1; DELETE FROM public.outbox_batch WHERE seq = 1")
+    before, published = batches(old), old.ids()
+    assert late[0] in before[2][2]  # the position ranges of the batches overlap
+    if new_counter == "ahead":
+        advance(new, counter(old) + GAP)
+    move.restore()
+    for moves_so_far in (1, 2):
+        unsealed += new.write()
+        drain(new.relay())
+        assert (adoptions(new), new.ids()) == (moves_so_far, published + unsealed)
+        assert batches(new)[: len(before)] == before
+        new.db.execute("UPDATE public.outbox_batch SET seq = seq")
+
+
+def test_new_cluster_with_fewer_transactions_than_batches(
+    harness: RelayHarness, own_postgres: Callable[..., PostgresServer], binaries: Path
+) -> None:
+    """A producer's open transaction has an id among those that the batches would otherwise get."""
+    with RelayHarness(own_postgres(binaries=binaries).url, harness.redis_url, harness.prefix) as new:
+        harness.fill(number := counter(new) + 300)
+        drain(harness.relay(batch_rows=1))
+        copy(harness, new, binaries)
+        new.write(connection=(producer := new.connect()))
+        assert counter(new) < number
+        drain(relay := new.relay())
+        producer.commit()
+        new.write()
+        drain(relay)
+        assert new.ids() == new.outbox()
+        assert batches(new)[:number] == batches(harness)
+
+
+@pytest.mark.parametrize("table", ["outbox_batch", "outbox_stream"])
+def test_events_of_an_incompletely_copied_batch_are_sealed_again(move: Move, table: str) -> None:
+    move.complete()
+    move.new.db.execute("INSERT INTO public.outbox_group (stream, name, acked) VALUES (%s, 'ledger', 3)", (TOPIC,))
+    move.new.db.execute(f"DELETE FROM public.{table} WHERE seq > 1")  # noqa: S608 - constant
+    move.new.redis.delete(*move.new.redis.scan_iter(f"{move.new.prefix}*"))
+    drain(move.new.relay())
+    assert move.new.ids() == move.new.outbox()[2:]
+
+
 def downgrade(harness: RelayHarness) -> None:
     harness.db.execute("""
         DROP TABLE public.outbox_lease, public.outbox_delayed;
@@ -264,8 +332,9 @@ def test_events_skipped_by_an_older_relay_are_recovered(move: Move) -> None:
         SELECT seq + 1, epoch, snap, pg_current_snapshot(), 5, 8, true, 2
         FROM public.outbox_batch ORDER BY seq DESC LIMIT 1
     """)
+    move.new.db.execute("INSERT INTO public.outbox_stream SELECT %s, max(seq), 1, 2 FROM public.outbox_batch", (TOPIC,))
     drain(move.new.relay())
-    assert_published(move.new)
+    assert sorted(move.new.ids()) == sorted(move.new.outbox())
 
 
 @pytest.mark.parametrize("upgraded", [False, True])
@@ -347,7 +416,7 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
     else:
         harness.db.execute("UPDATE public.outbox_batch SET events = events")
     if change == "adopted by another relay":
-        drain(harness.relay(batch_rows=2))  # reaches the same batch number
+        moves.adopt(harness.db, "public", None)
     events, following = harness.outbox(), Batch(last.seq + 1, "", 1, last.snap, last.snap, 5, 6, True, 1)
     calls: list[tuple[Any, ...]] = [
         (store.windows.advance, last.rest),
