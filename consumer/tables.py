@@ -246,7 +246,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("consumer", Text, nullable=False, doc="the consumer"),
         Column("stream", Text, nullable=False, doc="the stream"),
         Column("position", Text, doc="number and label of the batch through which this database is complete"),
-        Column("refused_since", time, doc="when this database was first refused as a copy"),
+        Column("refused_since", time, doc="start of the conflict in which this database is refused as a copy"),
         Column("refused_until", time, doc="when it was last refused"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
         PrimaryKeyConstraint("consumer", "stream"),

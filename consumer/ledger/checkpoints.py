@@ -29,7 +29,7 @@ class RefusalRecord:
     """The record that this database was refused as a copy.
 
     Attributes:
-        lasted_seconds: Time from the first to the latest refusal.
+        lasted_seconds: Time from the first refusal of the conflict to the latest.
         quiet_seconds: Time since the latest refusal.
     """
 

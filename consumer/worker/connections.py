@@ -36,7 +36,7 @@ def create_engine(consumer_name: str, settings: ConsumerSettings) -> sqlalchemy.
         f"consumer {consumer_name}",
         {"prepare_threshold": "direct" if threshold is None else None if threshold == "never" else threshold},
         pool_size=1 + (settings.handler_connections if settings.concurrency > 1 else 0),
-        max_overflow=2,  # for lease renewal and for recording a handler that cannot be interrupted
+        max_overflow=2,  # for `Renewal` and for recording a handler that cannot be interrupted
         pool_use_lifo=True,
     )
 

@@ -27,7 +27,11 @@ _OUTAGES = TransportError, DatabaseUnavailable, StaleConsumer
 
 
 class Renewal:
-    """Runs its tasks while deliveries are owned. Each server has a thread, so one outage cannot end all renewal."""
+    """Runs its tasks while deliveries are owned.
+
+    Claims need Redis, leases need PostgreSQL, and checkpoints need both. Each kind has a thread, so that an outage
+    delays only those that depend on the server.
+    """
 
     def __init__(
         self, context: WorkerContext, deliveries: Deliveries, checkpointer: Checkpointer, lanes: LaneOwnership | None
@@ -35,9 +39,10 @@ class Renewal:
         self._deliveries, self._checkpointer = deliveries, checkpointer
         self._lost: set[tuple[str, str]] = set()
         self._redis, self._postgres = _Tasks("renew-claims", deliveries), _Tasks("renew-leases", deliveries)
+        self._checkpoints = _Tasks("renew-checkpoints", deliveries)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
-        self._redis.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch)
+        self._checkpoints.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch)
         self._postgres.every(seconds, "renew leases", deliveries.renew_leases)
         if lanes:
             self._postgres.every(seconds, "renew the lease on the lanes", lanes.keep)
@@ -50,17 +55,21 @@ class Renewal:
         """Call after fetching deliveries."""
         self._redis.start()
         self._postgres.start()
+        self._checkpoints.start()
 
     def close(self) -> None:
         """Stop permanently. A task in progress is not awaited."""
         self._redis.closed.set()
         self._postgres.closed.set()
+        self._checkpoints.closed.set()
 
     def _touch(self) -> None:
         if self._deliveries.has(RUNNING):
             self._checkpointer.touch()
 
     def _renew_claims(self) -> None:
+        if self._checkpointer.is_replaced:  # the handler may hang for ever, so let the others reclaim its deliveries
+            return
         lost = self._deliveries.renew_claims()
         new, self._lost = lost - self._lost, lost
         if new:

@@ -22,15 +22,17 @@ from typing import NoReturn
 
 from consumer.ledger.checkpoints import Checkpoints, StoredCheckpoints
 from consumer.ledger.gaps import Cause
+from consumer.ledger.statements import Connection
 from consumer.processing.gateway import Gateway
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.takeover import Comparison
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
+from outbox.postgres.connections import response_timeout
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import replay_stream, topic_of
-from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
+from outbox.transport.redis.checkpoints import Checkpoint, CheckpointStore, StreamCheckpoints
 
 _log = logging.getLogger("consumer.worker")
 
@@ -64,6 +66,20 @@ class CheckpointWriter:
             self.seq, self.server = self._attempted, server
         return server is not None
 
+    def confirm(self, timeout_seconds: float) -> bool:
+        """From any thread: commit the latest checkpoint again. Return False if that fails or the database lacks it."""
+        seq = self.seq
+
+        def rewrite(connection: Connection) -> bool:  # a server whose disk hangs may still answer a read
+            with response_timeout(connection, timeout_seconds):
+                return self._queries.advance(connection, self.id, seq, seq) is not None
+
+        try:
+            return self._gateway.query(rewrite)
+        except DatabaseUnavailable as error:
+            _log.debug("cannot confirm the checkpoint: %s", error)
+            return False
+
 
 class Checkpointer:
     """Saves and verifies one worker's checkpoints. Does nothing on a transport that cannot store them.
@@ -71,6 +87,9 @@ class Checkpointer:
     Args:
         streams: All streams of the subscription.
         on_gap: Called after a gap was opened.
+
+    Attributes:
+        is_replaced: During a handler, this worker cannot commit to its database, while another worker can.
     """
 
     def __init__(self, context: WorkerContext, streams: Collection[str], on_gap: Callable[[], None]) -> None:
@@ -82,11 +101,13 @@ class Checkpointer:
         self._streams = list(streams)
         self._published = [stream for stream in streams if stream != replay_stream(topic_of(stream), self._group)]
         self._on_gap = on_gap
+        self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
-        self._foreign_seqs: dict[uuid.UUID, int] | None = None  # at the previous check, if it refused this database
+        self._foreign: list[Checkpoint] | None = None  # at the previous check, if it refused this database
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
+        self._touch_timer = Timer()  # saves a second connection while checks keep this worker active
         self._positions_timer, self._refusal_log = Timer(), Throttle(_REMIND_SECONDS)
 
     def verify(self, *, has_unacknowledged: bool) -> None:
@@ -97,6 +118,8 @@ class Checkpointer:
         """
         if self._store:
             self._check(self._store, has_unacknowledged)
+            self.is_replaced = False
+            self._touch_timer.reset(self._takeover_seconds / CHECKS)
 
     def save(self, streams: Collection[str]) -> None:
         """Commit a checkpoint and save it in the streams that are about to be acknowledged.
@@ -115,9 +138,25 @@ class Checkpointer:
                 raise unavailable
 
     def touch(self) -> None:
-        """From another thread: stay active during a slow handler, so that a copy cannot take over."""
-        if self._store and (writer := self._writer):
+        """From another thread: stay active during a slow handler, so that a copy cannot take over.
+
+        Only a worker that can commit to its database is active. Otherwise it would keep out that database's successor.
+        """
+        writer = self._writer
+        if not (self._store and writer and self._touch_timer.is_due()):
+            return
+        is_confirmed, self.is_replaced = writer.confirm(self._takeover_seconds), False
+        if writer is not self._writer:  # the worker has left or taken over meanwhile
+            return
+        if is_confirmed:
             self._store.touch(self._group, self._streams, writer.id)
+        else:
+            self.is_replaced = any(
+                each.writer != writer.id and each.idle_seconds < self._takeover_seconds
+                for stream in self._store.read(self._group, self._streams).values()
+                if isinstance(stream, StreamCheckpoints)
+                for each in stream.checkpoints
+            )
 
     def leave(self) -> None:
         """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
@@ -193,17 +232,16 @@ class Checkpointer:
 
     def _admit(self, comparison: Comparison) -> None:
         """Raise `StaleConsumer` unless this database may process events."""
-        before, self._foreign_seqs = self._foreign_seqs, None
+        before, self._foreign = self._foreign, None
         is_blocked = comparison.is_contested and not (self._writer and comparison.has_precedence)
         if not (is_blocked or comparison.is_refused):
             return
-        self._writer, self._foreign_seqs = None, {}
-        for checkpoint in comparison.foreign:
-            self._foreign_seqs[checkpoint.writer] = max(checkpoint.seq, self._foreign_seqs.get(checkpoint.writer, 0))
-        # Only a new checkpoint proves that the other database is running. Its workers may just have exited.
-        is_copy = before is not None and any(seq > before.get(name, 0) for name, seq in self._foreign_seqs.items())
-        is_copy = is_copy and not comparison.has_precedence
+        self._writer, self._foreign = None, comparison.foreign
+        # Only new activity proves that the other database is running. Its workers may just have exited.
+        is_copy = before is not None and comparison.has_activity_since(before) and not comparison.has_precedence
         if is_copy:
+            if comparison.refusal and not comparison.is_refused:  # that conflict has ended, and this is a new one
+                self._gateway.query(self._queries.clear_refusal)
             self._gateway.query(self._queries.refuse, self._published)
         self._refuse(is_copy or comparison.is_refused, comparison.is_refused_permanently)
 

@@ -7,6 +7,7 @@ If its writer is inactive, this database was restored and takes over. If it is a
 from __future__ import annotations
 
 import math
+import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -14,7 +15,8 @@ from consumer.ledger.checkpoints import RefusalRecord, StoredCheckpoints
 from outbox.transport.redis.checkpoints import Checkpoint, StreamCheckpoints
 
 #: In takeover periods: how long a refused database waits after the other was last active, so that it does not take
-#: over during a restart, and how long a conflict may last before only an operator can end the refusal.
+#: over during a restart, and how long a conflict may last before only an operator can end the refusal. A conflict ends
+#: with that wait.
 _REFUSED_WAIT, _REFUSED_PERMANENTLY = 6, 120
 
 
@@ -38,6 +40,13 @@ class Comparison:
 
     def is_active(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.idle_seconds < self.takeover_seconds
+
+    def has_activity_since(self, earlier: Iterable[Checkpoint]) -> bool:
+        """Return whether a worker on another database has committed since the `earlier` foreign checkpoints."""
+        latest: dict[uuid.UUID, tuple[int, int]] = {}
+        for each in earlier:
+            latest[each.writer] = max((each.seq, each.seen_ms), latest.get(each.writer, (0, 0)))
+        return any((each.seq, each.seen_ms) > latest.get(each.writer, (0, 0)) for each in self.foreign)
 
     @property
     def is_contested(self) -> bool:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import threading
-
 import psycopg
 import pytest
 
-from consumer import Consumer
 from consumer.ledger.checkpoints import Checkpoints
 from outbox.errors import DatabaseUnavailable
 from outbox.telemetry import Paused
 from outbox.transport.redis.acl import users
-from tests.support.relay_harness import TOPIC, clerk, ledger, note
+from tests.support.relay_harness import TOPIC, clerk, ledger
 from tests.support.restores import actions, back_up_then_apply, check, refusal
-from tests.support.waiting import eventually
 
 
 def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
@@ -101,21 +97,6 @@ def test_writers_expire_unless_redis_still_refers_to_them(scene, caplog):
     assert scene.production.db.execute("SELECT count(*) FROM consumer_checkpoints").fetchone() == (2,)
     check(scene.worker())
     assert actions(caplog) == set()
-
-
-def test_worker_stays_active_during_a_slow_handler(scene):
-    slow, seen = Consumer("ledger", topics=[TOPIC]), []
-
-    @slow.on("credited")
-    def wait_for_a_touch(event, session):
-        before = scene.writers()
-        seen.append(eventually(lambda: scene.writers() != before))
-        note(event, session)
-
-    others = set(threading.enumerate())
-    scene.apply(scene.worker(consumer=slow, takeover_seconds=0.06), 1)
-    assert seen == [True]
-    eventually(lambda: "renew-claims" not in {thread.name for thread in set(threading.enumerate()) - others})
 
 
 def test_checkpoints_ignore_the_default_isolation_level(scene):

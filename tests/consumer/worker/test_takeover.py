@@ -19,7 +19,7 @@ from outbox.errors import DatabaseUnavailable
 from outbox.operations import detailed_overview
 from outbox.operations.problems import problems
 from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support.clocks import advance_clock, age_consumer_tables
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
 from tests.support.waiting import eventually
@@ -182,6 +182,34 @@ def test_only_a_long_conflict_needs_an_operator(scene, lasted, is_permanent):
         assert adopt(scene, moved).exit_code == 0
     scene.apply(worker, 1, moved)
     assert adopt(scene, moved).exit_code == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("pause", "is_permanent"), [(5, True), (7, False)], ids=["quick restarts", "rehearsals"])
+def test_only_a_continuous_conflict_becomes_permanent(scene, pause, is_permanent):
+    production = scene.worker()
+    green = scene.database(back_up_then_apply(scene, production))
+
+    def conflict():
+        worker = scene.worker(green)
+        refusal(worker)
+        check(production)
+        assert refusal(worker).is_copy
+        worker.close()
+
+    conflict()
+    green.db.execute("UPDATE consumer_positions SET refused_since = now() - %s * interval '1 s'", (112 * TAKEOVER,))
+    for _ in range(2):
+        age_consumer_tables(green.db, pause * TAKEOVER)
+        conflict()
+    age_consumer_tables(green.db, 7 * TAKEOVER)
+    if is_permanent:
+        conflict()
+    production.close()
+    if is_permanent:
+        assert refusal(scene.worker(green)).is_permanent
+    else:
+        scene.apply(scene.worker(green), 1, green)
 
 
 def adopt(scene, database):
