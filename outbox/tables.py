@@ -213,13 +213,20 @@ def metadata(schema: str = "public") -> MetaData:
             doc="time of the last renewal by the Redis clock, in Unix milliseconds; always increases",
         ),
         Column("refused_by", Text, doc="digest of the Redis address and key prefix where a relay was refused"),
-        Column("refused_at", BigInteger, doc="start of the refusal, in the unit of `stamp`"),
+        Column("refused_at", BigInteger, doc="latest time of the conflict, in the unit of `stamp`"),
         Column(
             "permanent",
             Boolean,
             nullable=False,
             server_default=text("false"),
             doc="whether the refusal lasts until `outbox new-epoch`",
+        ),
+        Column(
+            "conflict_ms",
+            BigInteger,
+            nullable=False,
+            server_default=text("0"),
+            doc="how long the conflict had lasted without a break at `refused_at`",
         ),
         info={"doc": "The last renewal of the publisher lease, which distinguishes this database from its copies."},
     )

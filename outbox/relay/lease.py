@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psycopg
 
@@ -96,8 +96,10 @@ class PublisherLease:
         record = self._record(connection)
         watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
         if refusal := succession.classify(here, record, lease, now, watch[1]):
-            if record.refused_at is None or refusal.permanent != record.permanent:
-                self._store.leases.refuse(connection, here, self._target, record.refused_at or now, refusal.permanent)
+            conflict = succession.with_conflict(record, lease, now)
+            refused = replace(conflict, refused_by=self._target, permanent=refusal.permanent)
+            if refused != record and not record.permanent:
+                self._store.leases.refuse(connection, here, refused)
             self._watch = watch
             self._log_refusal(refusal)
             raise RelayRefused(str(refusal))

@@ -11,9 +11,9 @@ from outbox.transport.redis.lease import Lease
 #: Time without a renewal after which the holder counts as stopped. Also the most that a promoted standby may lag
 #: behind a holder that is still live.
 EXPIRY_SECONDS = 15.0
-#: The expiry grows with the duration of a conflict, up to this limit.
+#: The expiry grows with the duration of a conflict, up to this limit. A longer break ends the conflict.
 MAX_EXPIRY_SECONDS = 60.0
-#: Duration of a conflict after which only an operator can end the refusal.
+#: Duration of a continuous conflict after which only an operator can end the refusal.
 PERMANENT_SECONDS = 600.0
 
 _REMEDY = "If this database should publish, run: outbox new-epoch"
@@ -59,7 +59,18 @@ def continues(here: Database, record: LeaseRecord) -> bool:
 
 def without_refusal(record: LeaseRecord) -> LeaseRecord:
     """Return the record as if no relay had been refused."""
-    return replace(record, refused_by=None, refused_at=None, permanent=False)
+    return replace(record, refused_by=None, refused_at=None, permanent=False, conflict_ms=0)
+
+
+def with_conflict(record: LeaseRecord, lease: Lease | None, now: int) -> LeaseRecord:
+    """Return the record after a refusal at `now`. A conflict lasts while refusals and renewals alternate."""
+    if record.refused_at is not None:
+        if lease is None or lease.renewed <= record.refused_at:
+            return record
+        if now - record.refused_at <= MAX_EXPIRY_SECONDS * 1000:
+            lasted = record.conflict_ms + lease.renewed - record.refused_at
+            return replace(record, refused_at=lease.renewed, conflict_ms=lasted)
+    return replace(record, refused_at=now, conflict_ms=0)
 
 
 def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int, watched_since: int) -> Refusal | None:
@@ -72,7 +83,7 @@ def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int,
     if lease is not None and lease.instance == here.instance:
         return None
     if record.refused_at is not None:
-        return _judge_after_refusal(here, record, record.refused_at, lease, now, watched_since)
+        return _judge_after_refusal(here, record, lease, now, watched_since)
     if lease is None:
         return None
     if continues(here, record) and record.stamp >= lease.stamp:  # a restart, or Redis reverted to an older lease
@@ -86,12 +97,12 @@ def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int,
 
 
 def _judge_after_refusal(
-    here: Database, record: LeaseRecord, refused_at: int, lease: Lease | None, now: int, watched_since: int
+    here: Database, record: LeaseRecord, lease: Lease | None, now: int, watched_since: int
 ) -> Refusal | None:
     if lease is None:
         expired = now - watched_since >= MAX_EXPIRY_SECONDS * 1000
         return None if expired and not record.permanent else Refusal("copy", None, record.permanent)
-    conflict = lease.renewed - refused_at
+    conflict = with_conflict(record, lease, now).conflict_ms
     if record.permanent or conflict >= PERMANENT_SECONDS * 1000:
         return Refusal("displaced" if _is_displaced(here, record, lease) else "copy", lease.name, permanent=True)
     expiry = min(max(conflict, EXPIRY_SECONDS * 1000), MAX_EXPIRY_SECONDS * 1000)

@@ -8,7 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 
 import psycopg
@@ -57,6 +57,7 @@ class LeaseRecord:
     refused_by: str | None = None
     refused_at: int | None = None
     permanent: bool = False
+    conflict_ms: int = 0
 
 
 class LeaseQueries:
@@ -82,7 +83,9 @@ class LeaseQueries:
     def record(self, connection: Connection) -> LeaseRecord:
         """Return the last renewal and the current refusal."""
         row = connection.execute(
-            self._sql("SELECT instance, origin, timeline, stamp, refused_by, refused_at, permanent FROM {outbox_lease}")
+            self._sql("""
+            SELECT instance, origin, timeline, stamp, refused_by, refused_at, permanent, conflict_ms FROM {outbox_lease}
+            """)
         ).fetchone()
         return LeaseRecord(*row or ())
 
@@ -98,7 +101,8 @@ class LeaseQueries:
             SELECT %(instance)s, %(origin)s, %(timeline)s, %(stamp)s {_WRITE_HERE}
             ON CONFLICT (id) DO UPDATE
             SET instance = excluded.instance, origin = excluded.origin, timeline = excluded.timeline,
-                stamp = greatest(l.stamp + 1, excluded.stamp), refused_by = NULL, refused_at = NULL, permanent = false
+                stamp = greatest(l.stamp + 1, excluded.stamp),
+                refused_by = NULL, refused_at = NULL, permanent = false, conflict_ms = 0
             RETURNING stamp
             """),  # noqa: S608  # interpolates a constant
             {"instance": here.instance, "origin": here.origin, "timeline": here.timeline, "stamp": stamp},
@@ -107,17 +111,18 @@ class LeaseQueries:
             raise AlreadySealed("the database behind the relay connection has changed")
         return int(row[0])
 
-    def refuse(self, connection: Connection, here: Database, by: str, at: int, permanent: bool) -> None:
-        """Record a refusal. A permanent one from the same Redis stays permanent. Locks the row."""
+    def refuse(self, connection: Connection, here: Database, record: LeaseRecord) -> None:
+        """Store the refusal in `record`. A permanent one from the same Redis stays permanent. Locks the row."""
         connection.execute(
             self._sql(f"""
-            INSERT INTO {{outbox_lease}} AS l (refused_by, refused_at, permanent)
-            SELECT %(by)s, %(at)s, %(permanent)s {_WRITE_HERE}
+            INSERT INTO {{outbox_lease}} AS l (refused_by, refused_at, permanent, conflict_ms)
+            SELECT %(refused_by)s, %(refused_at)s, %(permanent)s, %(conflict_ms)s {_WRITE_HERE}
             ON CONFLICT (id) DO UPDATE
-            SET refused_by = excluded.refused_by, refused_at = excluded.refused_at, permanent = excluded.permanent
+            SET refused_by = excluded.refused_by, refused_at = excluded.refused_at, permanent = excluded.permanent,
+                conflict_ms = excluded.conflict_ms
             WHERE NOT l.permanent OR l.refused_by <> excluded.refused_by
             """),  # noqa: S608  # interpolates a constant
-            {"instance": here.instance, "by": by, "at": at, "permanent": permanent},
+            asdict(record) | {"instance": here.instance},
         )
 
 

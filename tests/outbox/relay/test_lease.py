@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import psycopg
@@ -60,6 +61,13 @@ def expire_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
 def refuse(relay: Relay) -> None:
     with pytest.raises(RelayRefused):
         relay.run_once()
+
+
+def conflict_after(seconds: int, harness: RelayHarness, copy: RelayHarness) -> None:
+    copy.db.execute("UPDATE public.outbox_lease SET refused_at = refused_at - %s", (seconds * 1000,))
+    for database, step in ((harness, drain), (copy, refuse)):
+        with closing(database.relay()) as relay:
+            step(relay)
 
 
 def test_copy_writes_nothing_and_idle_production_continues(
@@ -121,15 +129,28 @@ def test_long_conflict_outlasts_a_deployment_and_data_loss(
 ) -> None:
     copy.write()
     refuse(copy.relay())
-    copy.db.execute("UPDATE public.outbox_lease SET refused_at = refused_at - 601000")
-    drain(harness.relay())
-    refuse(copy.relay())
+    for _ in range(12):  # the copy's relay restarts each time
+        conflict_after(50, harness, copy)
     expire_immediately(monkeypatch)
     refuse(copy.relay())
     lose_data(harness)
     refuse(copy.relay())
     drain(harness.relay())
     assert harness.ids() == harness.outbox()
+
+
+@pytest.mark.long
+def test_rehearsals_do_not_add_up_to_a_permanent_refusal(
+    harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy.write()
+    refuse(copy.relay())
+    for _ in range(3):
+        for seconds in (86_400, 50, 50, 50, 50, 50):
+            conflict_after(seconds, harness, copy)
+    expire_immediately(monkeypatch)
+    drain(copy.relay())
+    assert copy.ids() == copy.outbox()
 
 
 def test_refused_copy_does_not_win_the_race_after_data_loss(harness: RelayHarness, copy: RelayHarness) -> None:

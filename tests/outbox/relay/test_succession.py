@@ -21,9 +21,9 @@ def held(ago: int = 0, by: Database = PRODUCTION, since_ago: int = 9 * HOUR) -> 
     return Lease(by.instance, by.origin, by.name, by.timeline, NOW - since_ago, NOW - ago, NOW - ago)
 
 
-def branched(ago: int, refused_ago: int | None = None) -> LeaseRecord:
+def branched(ago: int, refused_ago: int | None = None, conflict: int = 0) -> LeaseRecord:
     refused_at = None if refused_ago is None else NOW - refused_ago
-    return LeaseRecord(PRODUCTION.instance, PRODUCTION.origin, 1, NOW - ago, "redis", refused_at)
+    return LeaseRecord(PRODUCTION.instance, PRODUCTION.origin, 1, NOW - ago, "redis", refused_at, False, conflict)
 
 
 CASES = {
@@ -43,9 +43,11 @@ CASES = {
     "Redis lost the lease": (PRODUCTION, branched(0), None, None),
     "holder renewed after the refusal": (DUMP, branched(HOUR, 5 * SECOND), held(), "copy"),
     "short overlap": (DUMP, branched(HOUR, 25 * SECOND), held(20 * SECOND), None),
-    "deployment after five minutes": (DUMP, branched(HOUR, 300 * SECOND), held(50 * SECOND), "copy"),
-    "stop after five minutes": (DUMP, branched(HOUR, 300 * SECOND), held(70 * SECOND), None),
-    "stop after an hour": (DUMP, branched(3 * HOUR, 2 * HOUR), held(HOUR), "copy"),
+    "deployment after five minutes": (DUMP, branched(HOUR, 50 * SECOND, 300 * SECOND), held(50 * SECOND), "copy"),
+    "stop after five minutes": (DUMP, branched(HOUR, 70 * SECOND, 300 * SECOND), held(70 * SECOND), None),
+    "stop after an hour": (DUMP, branched(3 * HOUR, HOUR, HOUR), held(HOUR), "copy"),
+    "cutover after a rehearsal": (DUMP, branched(3 * HOUR, 2 * HOUR, 590 * SECOND), held(20 * SECOND), None),
+    "overlap after a rehearsal": (DUMP, branched(3 * HOUR, 2 * HOUR, 590 * SECOND), held(), "waiting"),
     "promotion of a refused copy": (PROMOTED, branched(5 * SECOND, SECOND), held(), "copy"),
 }
 
