@@ -38,7 +38,12 @@ def metadata(schema: str = "public") -> MetaData:
     Table(
         "processed_messages",
         meta,
-        Column("consumer", Text, nullable=False, doc="the consumer's name, or `once:` and a scope of `first_time`"),
+        Column(
+            "consumer",
+            Text,
+            nullable=False,
+            doc="the consumer's name; `once:` and a scope of `first_time`; or `lost:` and the name, for a lost entry",
+        ),
         Column("event_id", Uuid, nullable=False, doc="the event ID; for `first_time`, derived from the key"),
         Column(
             "outcome",

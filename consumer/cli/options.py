@@ -49,6 +49,8 @@ REASONS = (
     "process_died",
     "rejected",
     "restored",
+    "lost",
+    "lost_applied",
     "too_large",
     "undecodable",
 )

@@ -15,9 +15,12 @@ from consumer.cli.loading import load_or_report
 from consumer.cli.options import Schema, Target, load_settings
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
-from consumer.operations.reconcile import Report
+from consumer.ledger.lost_events import LostEvents
+from consumer.operations.lost_versions import repair_lost_version
+from consumer.operations.reconcile import Found, Report
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
+from consumer.settings import ConsumerSettings
 from outbox import operations
 from outbox.cli import completion
 from outbox.cli.commands import (
@@ -35,7 +38,7 @@ from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.settings import RelaySettings, address_from_environment
-from outbox.text.formatting import format_duration
+from outbox.text.formatting import format_duration, plain
 
 #: A consumer seen within this period cannot be deregistered.
 _INACTIVE_SECONDS = 3600.0
@@ -59,7 +62,13 @@ def reconcile(
     grace: Annotated[
         float, typer.Option(min=0, max=_MAX_DAYS * 86_400, help="Seconds before an event counts as missing.")
     ] = 300,
-    repair: Annotated[bool, typer.Option("--repair", help="Republish missing events to this consumer only.")] = False,
+    repair: Annotated[
+        bool,
+        typer.Option(
+            "--repair",
+            help="Reset the versions that lost events have set, and republish missing events to this consumer only.",
+        ),
+    ] = False,
     rate: Rate = EVENTS_PER_SECOND,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including every ID.")] = False,
     outbox_schema: Annotated[str | None, typer.Option(help="Default: OUTBOX_SCHEMA, else public.")] = None,
@@ -100,7 +109,8 @@ def reconcile(
             )
         sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer.name)))
         sys.stdout.flush()
-        if repair and report.missing:
+        missing = _repair_versions(report, consumer.name, settings) if repair else None
+        if missing:
             stopping = Stop()
             stop_on_signals(stopping.set)
             steps = replay_positions(
@@ -108,14 +118,14 @@ def reconcile(
                 outbox,
                 transport,
                 relay_settings,
-                report.missing.positions,
+                missing.positions,
                 consumer=consumer.name,
                 events_per_second=rate,
                 stopping=stopping,
             )
             done, published = False, 0
             try:
-                for step in with_progress(steps, "repair", len(report.missing), lambda step: step.events):
+                for step in with_progress(steps, "repair", len(missing), lambda step: step.events):
                     published = step.events
                 done = not stopping.is_set()
             finally:
@@ -126,6 +136,23 @@ def reconcile(
                 )
     if report.missing or report.extra:
         raise typer.Exit(3)
+
+
+def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> Found:
+    """Repair the lost versions, and return the events to republish: those they suppressed, then the missing ones."""
+    if not report.lost_versions:
+        return report.missing
+    queries, missing, repaired = LostEvents(name, settings.schema_name), Found(), 0
+    with connections.connect(settings.database_url.get_secret_value(), "consumer reconcile", autocommit=True) as ledger:
+        for found in report.lost_versions:
+            if repair_lost_version(queries, ledger, found):
+                repaired += found.correct != found.stored
+                for event_id, position in found.suppressed:
+                    missing.add(event_id, position)
+    for event_id, position in report.missing.numbered():
+        missing.add(event_id, position)
+    typer.echo(f"{repaired:,} versions reset", err=True)
+    return missing
 
 
 def _lines(report: Report, name: str) -> Iterator[str]:
@@ -141,6 +168,11 @@ def _lines(report: Report, name: str) -> Iterator[str]:
         yield from (f"  {event_id}" for event_id in islice(found, 20))
         if len(found) > 20:
             yield f"  and {len(found) - 20:,} more"
+    if lost := report.lost_versions:
+        yield f"{len(lost):,} keys have the version of an extra event, which suppresses committed ones:"
+        yield from (f"  {each.entity.topic} {plain(each.entity.key)}" for each in lost[:20])
+        if len(lost) > 20:
+            yield f"  and {len(lost) - 20:,} more"
     if report.older:
         yield f"{report.older:,} processed events predate the oldest event in the outbox and were not compared"
 
@@ -153,6 +185,8 @@ def _json(report: Report) -> Iterator[str]:
     }
     yield "{"
     yield from (f'  "{name}": {number},' for name, number in counts.items())
+    keys = [{"topic": each.entity.topic, "key": each.entity.key} for each in report.lost_versions]
+    yield f'  "lost_versions": {json.dumps(keys)},'
     for number, (kind, found) in enumerate(kinds.items(), 1):
         yield f'  "{kind}": ['
         yield from (f'    "{event_id}"{"," * (n < len(found))}' for n, event_id in enumerate(found, 1))

@@ -7,6 +7,7 @@
 * `dead_letters`: permanent failures (``dead_letters``).
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
 * `gaps`: events that the consumer group will not deliver (``consumer_gaps``). `gap_reports` describes them.
+* `lost_events`: published events that the outbox's database lost.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `session`: settings and identity of the database session.

@@ -2,7 +2,7 @@
 
 Invariants:
 
-* A dead letter is written together with the event's ledger row, so an event is never both applied and dead.
+* A dead letter is written together with the event's ledger row, so a failed event is never applied as well.
 * An undecodable entry has no ledger row. It is deduplicated by stream and entry ID.
 """
 
@@ -23,6 +23,7 @@ from consumer.ledger.statements import (
 )
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
+from outbox.transport.reports import LOST, LOST_APPLIED
 
 #: Byte and field limits for truncating a dead letter.
 TRUNCATED_BYTES = 1 << 20
@@ -31,6 +32,8 @@ _TRUNCATED_FIELDS = 512
 MAX_EVENT_BYTES = 256 << 20
 #: The reason for a finished job that a restored database has no record of.
 RESTORED = "restored"
+#: Reasons that stem from a recovery, and not from the consumer.
+_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED]
 #: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`.
 _PENDING_KEYS = ("reason", "error", "attempts", "error_class", "causes", "traceback", "payload_dropped")
 
@@ -126,12 +129,13 @@ class DeadLetters(ConsumerQueries):
             )
 
     def count_recent(self, connection: Connection, seconds: float, limit: int) -> int:
-        """Count the dead letters of the last `seconds`, except RESTORED, up to `limit`. Scans dead_letters_time."""
+        """Count the dead letters of the last `seconds` that are failures, up to `limit`. Scans dead_letters_time."""
         statement = """
             SELECT count(*) FROM (
                 SELECT FROM {dead_letters}
-                WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> %s LIMIT %s
+                WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> ALL (%s)
+                LIMIT %s
             ) AS recent
         """
-        row = self._run(connection, statement, (self.consumer, seconds, RESTORED, limit)).fetchone()
+        row = self._run(connection, statement, (self.consumer, seconds, _NOT_FAILURES, limit)).fetchone()
         return int(row[0]) if row else 0

@@ -17,7 +17,14 @@ from consumer.ledger.gaps import list_gaps
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
 from outbox.extension import FailureRecord, LedgerRow
-from outbox.transport.reports import RECENT_SECONDS, SUMMARY_ROWS, FailureSummary, GapSummary
+from outbox.transport.reports import (
+    LOST_APPLIED,
+    RECENT_SECONDS,
+    SUMMARY_KEYS,
+    SUMMARY_ROWS,
+    FailureSummary,
+    GapSummary,
+)
 
 
 def ledger_rows(
@@ -104,20 +111,24 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
     """
     query = sql.SQL("""
         SELECT stream, state, left(cause, 200), count(*), greatest(0, extract(epoch FROM now() - min(since)))::float8,
-               count(*) FILTER (WHERE state = 'dead' AND since > now() - make_interval(secs => %(recent)s))
+               count(*) FILTER (WHERE state = 'dead' AND since > now() - make_interval(secs => %(recent)s)),
+               coalesce((array_agg(DISTINCT key) FILTER (WHERE key IS NOT NULL))[:%(keys)s], '{{}}')
         FROM ((
             SELECT stream, first_failed_at AS since,
                    CASE WHEN reason <> 'failed' THEN 'parked' WHEN error_class = %(postponed)s THEN 'postponed'
                         WHEN tries > 0 OR attempts > 0 THEN 'retrying' ELSE 'requeued' END AS state,
-                   CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause
+                   CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause,
+                   NULL AS key
             FROM {waiting} WHERE consumer = %(consumer)s ORDER BY next_attempt_at LIMIT %(rows)s
         ) UNION ALL (
-            SELECT stream, created_at, 'dead', coalesce(error_class, reason)
+            SELECT stream, created_at, 'dead', coalesce(error_class, reason),
+                   CASE WHEN reason = %(lost_applied)s THEN left(key, 200) END
             FROM {dead} WHERE consumer = %(consumer)s ORDER BY created_at DESC LIMIT %(rows)s
         )) AS failures
         GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3
     """).format(waiting=sql.Identifier(schema, "message_failures"), dead=sql.Identifier(schema, "dead_letters"))
     parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS, "postponed": POSTPONED}
+    parameters |= {"lost_applied": LOST_APPLIED, "keys": SUMMARY_KEYS}
     # A handler may have set a row factory. Not prepared: a plan cached while the tables were empty would scan them.
     with Cursor(connection, row_factory=tuple_row) as cursor:
         return [FailureSummary(*row) for row in cursor.execute(query, parameters, prepare=False)]

@@ -33,14 +33,15 @@ HANDLING: Final[Privileges] = {
 }
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
-DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # only if dead letters expire
+DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expire them or revive lost events
 
 _READING: Final[Privileges] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
-#: Requeue, discard, cancel, forget, pause and resume. Locking a row requires UPDATE.
+#: Requeue, discard, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.
 _OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
     "dead_letters": "UPDATE, DELETE",
+    "entity_versions": "UPDATE",
     "consumer_retention": "DELETE",
     "consumer_checkpoints": "INSERT, UPDATE, DELETE",
     "consumer_positions": "INSERT, UPDATE, DELETE",

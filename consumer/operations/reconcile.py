@@ -17,6 +17,8 @@ from itertools import islice
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
+from consumer.ledger.lost_events import LostEvents
+from consumer.operations.lost_versions import LostVersion, find_lost_versions
 from outbox.store import Recorded, Store
 
 #: IDs per outbox lookup.
@@ -76,6 +78,7 @@ class Report:
         older: Only in the ledger, but old enough that the outbox may have dropped them.
         dead: Dead-lettered according to the ledger.
         waiting: Waiting for a retry, a handler or an earlier version.
+        lost_versions: Keys whose version was set by an extra event, and so suppresses committed ones.
     """
 
     compared: int = 0
@@ -85,6 +88,7 @@ class Report:
     missing: Found = field(default_factory=Found)
     late: Found = field(default_factory=Found)
     extra: Found = field(default_factory=Found)
+    lost_versions: list[LostVersion] = field(default_factory=list)
 
 
 def reconcile(
@@ -111,7 +115,8 @@ def reconcile(
     for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
         if not isinstance(event, Recorded):
             assert at is not None
-            unknown.add(event, _recorded_by(event, at))
+            if outcome != "dead":  # otherwise it had no effect, and its dead letter reports it
+                unknown.add(event, _recorded_by(event, at))
             continue
         report.compared += 1
         if outcome == "dead":
@@ -134,6 +139,9 @@ def reconcile(
                 report.older += 1
             else:
                 report.extra.add(event_id)
+    extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
+    while ids := list(islice(extra, _LOOKUP_BATCH)):
+        report.lost_versions += find_lost_versions(store, outbox, queries, ledger, ids)
     return report
 
 

@@ -39,6 +39,7 @@ from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.renewal import Renewal
 from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
 from consumer.worker.restores.gaps import GapTracker
+from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.running.dispatcher import Dispatcher
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.serial import SerialRunner
@@ -137,7 +138,8 @@ class Worker:
         self._deliveries = deliveries = Deliveries(context, self._checkpointer)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._limits = limits = FailureLimits(context)
-        self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lanes, suspects=suspects)
+        self._lost_events = lost = LostEventTracker(context, subscription.streams)
+        self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lost, lanes, suspects=suspects)
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes)
         runner = Dispatcher if settings.concurrency > 1 else SerialRunner
         self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
@@ -152,11 +154,13 @@ class Worker:
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
         every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
+        every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(0, self._processor.check_database)
         every(0, self.started.set)
         self._next_verification = every(self._settings.takeover_seconds / CHECKS, self._verify_checkpoints)
         every(0, recovery.recover)
         every(0, self._deliveries.acknowledge)
+        self._next_loss_check = every(self._settings.takeover_seconds / CHECKS, self._check_lost_events)
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -303,6 +307,7 @@ class Worker:
             self._runner.suspend(error)
             self._redis_unavailable = isinstance(error, TransportUnavailable)
             self._next_verification.trigger()  # either server may come back with an earlier state
+            self._next_loss_check.trigger()  # the error may have interrupted the check of the kept deliveries
             if isinstance(error, StaleConsumer):
                 self._release(*State)
             raise
@@ -321,6 +326,9 @@ class Worker:
     def _verify_checkpoints(self) -> None:
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
         self._checkpointer.verify(has_unacknowledged=self._deliveries.has(FINISHED, RUNNING))
+
+    def _check_lost_events(self) -> None:
+        self._lost_events.check(self._deliveries.of(FETCHED), all_streams=True)
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

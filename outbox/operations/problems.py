@@ -21,7 +21,16 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import CURRENT_REPORT_SECONDS, SUMMARY_ROWS, ConsumerStatus, FailureSummary, GapSummary
+from outbox.transport.reports import (
+    CURRENT_REPORT_SECONDS,
+    LOST,
+    LOST_APPLIED,
+    SUMMARY_KEYS,
+    SUMMARY_ROWS,
+    ConsumerStatus,
+    FailureSummary,
+    GapSummary,
+)
 
 #: Backlog age that a routine restart of a relay or consumer stays below.
 _RESTART_SECONDS: Final = 10.0
@@ -54,8 +63,9 @@ def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> li
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
     """Report a consumer's pause, failing events, dead letters, parked events and gaps."""
     name, noun = consumer.name, "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
+    failures = [each for each in consumer.failures if each.cause not in (LOST, LOST_APPLIED)]
     retrying, parked, dead = (
-        [each for each in consumer.failures if each.state == state] for state in ("retrying", "parked", "dead")
+        [each for each in failures if each.state == state] for state in ("retrying", "parked", "dead")
     )
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
@@ -94,7 +104,29 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key, which may "
             f"be slow, retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
         )
+    yield from _lost_events(consumer)
     yield from map(gap_problem, consumer.gaps)
+
+
+def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
+    name, cause = consumer.name, "that the outbox's database lost in a failover or restore"
+    if applied := [each for each in consumer.failures if each.cause == LOST_APPLIED]:
+        keys = sorted({key for each in applied for key in each.keys})
+        named = ", ".join(map(repr, keys[:SUMMARY_KEYS])) + (", …" if len(keys) >= SUMMARY_KEYS else "")
+        yield error(
+            "events-lost",
+            f"consumer {name} has applied {format_count(_total(applied), 'event')} {cause}"
+            + (f"; keys: {named}" if keys else ""),
+            f"List them with `consumer dead list {name} --reason {LOST_APPLIED}`. Undo their effects or repeat the "
+            "changes in the producer, then discard them.",
+        )
+    if unapplied := [each for each in consumer.failures if each.cause == LOST]:
+        yield warning(
+            "events-lost",
+            f"consumer {name} has dead-lettered {format_count(_total(unapplied), 'event')} {cause}",
+            f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
+            "are needed, then discard them.",
+        )
 
 
 def operator_pause(consumer: str, paused_at: str) -> Finding:

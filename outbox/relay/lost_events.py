@@ -1,8 +1,11 @@
-"""Report published events that PostgreSQL lost in a failover or restore."""
+"""Find the published events that PostgreSQL lost in a failover or restore, and list them for the consumers."""
 
 from __future__ import annotations
 
 import logging
+import time
+import uuid
+from dataclasses import dataclass, field
 
 import psycopg
 
@@ -11,8 +14,12 @@ from outbox.relay.context import RelayContext
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
 from outbox.store import Connection, read_only_transaction
+from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost
-from outbox.transport import Marker
+from outbox.transport import Marker, batch_number, is_queue
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.stream.lookup import id_of, label_of
+from outbox.transport.stream.replies import entry_order
 
 _log = logging.getLogger("outbox.relay")
 
@@ -23,6 +30,21 @@ _MAX_COMPARED, _MAX_LOGGED = 100_000, 20
 _SCAN_TIMEOUT_SECONDS = 5.0
 
 
+@dataclass(slots=True)
+class _Tail:
+    """The end of a stream, which the outbox may lack.
+
+    Attributes:
+        ids: Its events, newest first.
+        receipts: Their entry IDs, if the transport can list lost entries.
+        after: A snapshot in which none of them is visible.
+    """
+
+    ids: list[uuid.UUID] = field(default_factory=list)
+    receipts: list[str] = field(default_factory=list)
+    after: str = BEGINNING
+
+
 class LostEventReporter:
     """Compares a stream with the outbox, once per marker."""
 
@@ -30,6 +52,7 @@ class LostEventReporter:
         self._context = context
         self._streams = streams
         self._failures = failures
+        self._lists = capabilities_of(context.transport).lost_entries
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
 
@@ -43,11 +66,13 @@ class LostEventReporter:
             return
         lost: list[str] | None = None
         try:
-            published = self._context.transport.ids_after(name, self._streams[name].needed, _MAX_COMPARED)
-            if not self._scan_timed_out:
+            tail = self._read_tail(connection, name)
+            published = tail.ids
+            if tail.after != BEGINNING or not self._scan_timed_out:
                 with read_only_transaction(connection, _SCAN_TIMEOUT_SECONDS):
-                    known = self._context.store.events.existing_ids(connection, published)
+                    known = self._context.store.events.existing_ids(connection, published, tail.after)
                 lost = [str(event_id) for event_id in published if event_id not in known]
+                self._list(connection, name, tail, known)
         except TransportUnavailable:
             raise
         except TransportError as error:
@@ -66,7 +91,7 @@ class LostEventReporter:
         )
         _log.error(
             "stream %s %s events that PostgreSQL lost in a failover or restore (count: %s). Run "
-            "`consumer reconcile`, which lists those that a consumer has applied as extra. Newest IDs: %s",
+            "`outbox status`, and `consumer reconcile --repair` for each consumer. Newest IDs: %s",
             name,
             "may have received" if number is None else "received",
             amount,
@@ -74,3 +99,37 @@ class LostEventReporter:
             extra={"action": "events_lost", "stream": name, "events": number, "ids": shown},
         )
         self._context.observe(EventsLost(name, number))
+
+    def _read_tail(self, connection: Connection, name: str) -> _Tail:
+        """Return the entries after the stream's newest batch that the outbox has."""
+        transport, batches = self._context.transport, self._context.store.batches
+        if self._lists is None or is_queue(name):
+            return _Tail(transport.ids_after(name, self._streams[name].needed, _MAX_COMPARED))
+        tail = _Tail()
+        for page in self._lists.candidates(name):
+            labels = [label for label in map(label_of, page) if batch_number(label) is not None]
+            known = batches.known_labels(connection, labels)
+            for entry in page:
+                if (label := label_of(entry)) in known:
+                    batch = batches.up_to(connection, batch_number(label) or 0)
+                    if batch and not transport.info(name).replayed:  # a replay appends older events
+                        tail.after = batch.prev
+                    return tail
+                if len(tail.ids) >= _MAX_COMPARED:
+                    return tail
+                if event_id := id_of(entry):
+                    tail.ids.append(event_id)
+                    tail.receipts.append(entry.receipt)
+        return tail
+
+    def _list(self, connection: Connection, name: str, tail: _Tail, known: set[uuid.UUID]) -> None:
+        """List the lost entries, except those that predate this outbox or whose rows retention may have deleted."""
+        created_seconds = int(self._context.store.epochs.identity(connection) or 0) / 1e6
+        since_ms = 1000 * max(created_seconds, time.time() - self._context.settings.retention_seconds)
+        lost = [
+            receipt
+            for event_id, receipt in zip(tail.ids, tail.receipts, strict=False)
+            if event_id not in known and entry_order(receipt)[0] >= since_ms
+        ]
+        if self._lists and lost:
+            self._lists.add(name, lost)

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import uuid
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, LiteralString
 
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Row, Statements, fetch_rows
+from outbox.store.windows import BEGINNING
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,12 +139,31 @@ class EventQueries:
             for row in cursor:
                 yield Recorded(*row)
 
-    def existing_ids(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Return the subset of `ids` in the outbox. Scans the whole table unless `ids` is empty."""
+    def versions_of(
+        self, connection: Connection, keys: Collection[tuple[str, str]]
+    ) -> Iterator[tuple[uuid.UUID, int, str, str, str, int]]:
+        """Stream ID, position, topic, type, key and version of the events of (topic, key) pairs.
+
+        The highest version comes first, and among equal ones the earliest. Needs a transaction; scans the outbox.
+        """
+        with connection.cursor(name="versions", binary=True) as cursor:
+            cursor.itersize = 5000
+            cursor.execute(
+                self._sql("""
+                SELECT event_id, position, topic, type, key, version FROM {outbox}
+                WHERE (topic, key) IN (SELECT * FROM unnest(%s::text[], %s::text[])) AND version IS NOT NULL
+                ORDER BY version DESC, position
+                """),
+                ([topic for topic, _ in keys], [key for _, key in keys]),
+            )
+            yield from cursor
+
+    def existing_ids(self, connection: Connection, ids: Sequence[uuid.UUID], after: str = BEGINNING) -> set[uuid.UUID]:
+        """Return the subset of `ids` in the outbox. Scans the whole table, or the rows that follow snapshot `after`."""
         if not ids:
             return set()
-        rows = connection.execute(self._sql("SELECT event_id FROM {outbox} WHERE event_id = ANY (%s)"), (list(ids),))
-        return {event_id for (event_id,) in rows}
+        query = "SELECT event_id FROM {outbox} WHERE event_id = ANY (%s) AND xid >= pg_snapshot_xmin(%s::pg_snapshot)"
+        return {event_id for (event_id,) in connection.execute(self._sql(query), (list(ids), after), prepare=False)}
 
     def retained_since(self, connection: Connection) -> datetime | None:
         """Return the recording time of the event at the lowest position, or None if the outbox is empty.

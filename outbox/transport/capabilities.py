@@ -17,6 +17,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.checkpoints import CheckpointStore
     from outbox.transport.redis.lease import Leases
     from outbox.transport.reports import ConsumerReports
+    from outbox.transport.stream.lost import LostEntries
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,7 @@ class Capabilities:
         leases: Keeps relays on a copy of the database from publishing.
         delays: Lets the relay keep long-delayed jobs in PostgreSQL.
         pending_entries: `OrderedTransport.pending_entries`, which `Order.KEY` requires.
+        lost_entries: Tells workers which published events PostgreSQL has lost.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -38,6 +40,7 @@ class Capabilities:
     leases: Leases | None = None
     delays: QueueDelays | None = None
     pending_entries: Callable[[str, Mapping[str, int]], dict[str, list[PendingEntry]]] | None = None
+    lost_entries: LostEntries | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -25,6 +25,11 @@ SUMMARY_ROWS: Final = 10_000
 RECENT_SECONDS: Final = 300.0
 #: Age up to which a report's pause state is current. Workers report about every 5 seconds.
 CURRENT_REPORT_SECONDS: Final = 60.0
+#: Dead-letter reasons of an event that the outbox's database lost after publishing it: before and after it was applied.
+LOST: Final = "lost"
+LOST_APPLIED: Final = "lost_applied"
+#: Keys named in a `FailureSummary`.
+SUMMARY_KEYS: Final = 5
 
 _REFUSED: Final = " refused"
 _GAPS: Final = " gaps"
@@ -43,6 +48,7 @@ class FailureSummary:
         count: A lower bound if the consumer has `SUMMARY_ROWS` waiting events or dead letters.
         oldest_seconds: Time since the earliest first failure or, for dead letters, the earliest dead-lettering.
         recent: Dead letters created in the last `RECENT_SECONDS`.
+        keys: For `LOST_APPLIED`, the first `SUMMARY_KEYS` of the events' keys.
     """
 
     stream: str
@@ -51,6 +57,7 @@ class FailureSummary:
     count: int
     oldest_seconds: float
     recent: int = 0
+    keys: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +214,7 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
             int(each["count"]),
             float(each["oldest_seconds"]) + age,
             int(each["recent"]) if age < RECENT_SECONDS else 0,
+            list(map(str, each.get("keys", ()))),
         )
         for each in report["failures"]
     ]

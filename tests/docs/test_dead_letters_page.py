@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 
 #: Reasons that appear as literals in the source.
 LITERAL_REASON = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
-COMPOSED = {"no_key", "no_version", "restored", *CRASH_REASONS.values()}
+COMPOSED = {"no_key", "no_version", "restored", "lost", "lost_applied", *CRASH_REASONS.values()}
 
 
 def test_every_reason_is_explained() -> None:

@@ -19,6 +19,7 @@ from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.restores.gaps import GapTracker
+from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.subscription import Subscription
 from outbox.transport import Delivery
 
@@ -37,12 +38,14 @@ class Fetcher:
         deliveries: Deliveries,
         limits: FailureLimits,
         gaps: GapTracker,
+        lost_events: LostEventTracker,
         lanes: LaneOwnership | None,
         *,
         suspects: bool,
     ) -> None:
         self._settings, self._stopping = context.settings, context.stopping
         self._subscription, self._deliveries, self._limits, self._gaps = subscription, deliveries, limits, gaps
+        self._lost_events = lost_events
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, sizer, suspects)
@@ -61,6 +64,11 @@ class Fetcher:
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
+        found = self._fetch(max_wait_seconds)
+        self._lost_events.check(found)
+        return found
+
+    def _fetch(self, max_wait_seconds: float) -> list[Delivery]:
         if self._sequencer:
             self._sequencer.run_due()
         self._gaps.run_due()

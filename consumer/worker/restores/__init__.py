@@ -1,4 +1,6 @@
-"""Restored and copied databases.
+"""Recover from a restore or failover.
 
-`checkpoints` and `takeover` detect one; `gaps` and `backfill` complete it; `retention` has the outbox wait meanwhile.
+* `checkpoints` and `takeover` detect a restored or copied database.
+* `gaps` and `backfill` complete it; `retention` has the outbox wait meanwhile.
+* `lost_events` dead-letters the events that the outbox's database lost.
 """

@@ -3,6 +3,7 @@
 * `transport`: inspection, reading, claiming and acknowledgement.
 * `claiming`: claims within a byte limit.
 * `lookup`: read-only searches for entries.
+* `lost`: the list of entries whose events PostgreSQL lost.
 * `diagnostics` and `probes`: server and permission checks.
 * `replies`: reply parsing.
 """

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
+from itertools import chain
 
 from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.redis.servers import Servers, run_command
 from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries
-from outbox.transport.types import DeliveryState, batch_number
+from outbox.transport.types import Delivery, DeliveryState, batch_number
 
 _FIND = Script.of("stream/find")
 #: Page size for scans that ignore payloads.
@@ -22,23 +24,36 @@ _FIND_PAGE = 1000
 _CLOCK_SKEW_MS = 2000
 
 
+def pages_backwards(servers: Servers, key: str, stream: str) -> Iterator[list[Delivery]]:
+    """Yield a stream's entries in pages, newest first."""
+    end = "+"
+    while page := parse_deliveries(stream, run_command(servers, key, (b"XREVRANGE", key, end, "-", b"COUNT", _PAGE))):
+        yield page
+        end = f"({page[-1].receipt}"
+
+
 def ids_after(servers: Servers, key: str, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
     """Return up to `limit` event IDs of the batches after `batch`, newest first."""
     ids: list[uuid.UUID] = []
-    end = "+"
-    while len(ids) < limit:
-        count = min(_PAGE, limit - len(ids))
-        page = run_command(servers, key, (b"XREVRANGE", key, end, "-", b"COUNT", count))
-        for entry in parse_deliveries(stream, page):
-            number = batch_number(entry.fields.get(b"batch", b"").decode(errors="replace"))
-            if number is not None and number <= batch:
-                return ids
-            with suppress(KeyError, ValueError):  # written externally
-                ids.append(uuid.UUID(entry.fields[b"id"].decode()))
-            end = f"({entry.receipt}"
-        if not page:
-            return ids
+    for entry in chain.from_iterable(pages_backwards(servers, key, stream)):
+        number = batch_number(label_of(entry))
+        if len(ids) >= limit or (number is not None and number <= batch):
+            break
+        if event_id := id_of(entry):
+            ids.append(event_id)
     return ids
+
+
+def label_of(entry: Delivery) -> str:
+    """Return the label of the batch that an entry ends, or an empty string."""
+    return entry.fields.get(b"batch", b"").decode(errors="replace")
+
+
+def id_of(entry: Delivery) -> uuid.UUID | None:
+    """Return an entry's event ID, or None if another client wrote it without a valid one."""
+    with suppress(KeyError, ValueError):
+        return uuid.UUID(entry.fields[b"id"].decode())
+    return None
 
 
 def find_entry(

@@ -29,6 +29,7 @@ from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import claiming, lookup
 from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
+from outbox.transport.stream.lost import LostEntries
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
 from outbox.transport.types import (
     Claim,
@@ -56,7 +57,8 @@ class StreamTransport(RelayedTransport):
 
     @property
     def capabilities(self) -> Capabilities:
-        return replace(super().capabilities, pending_entries=self.pending_entries)
+        lost_entries = LostEntries(self._servers, self._key)
+        return replace(super().capabilities, pending_entries=self.pending_entries, lost_entries=lost_entries)
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():

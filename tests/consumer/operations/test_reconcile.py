@@ -189,6 +189,7 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
         "missing": sorted(ids),
         "late": [],
         "extra": [],
+        "lost_versions": [],
     }
     found = json.loads(command(harness, "--json").stdout)
     assert (found["missing"], found["late"]) == ([], sorted(ids))

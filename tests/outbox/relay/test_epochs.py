@@ -151,7 +151,7 @@ def test_slow_lost_event_scan_does_not_block_publishing(
         ids = restored.write(2) + restored.write(1, topic="other")
         relay, scans = restored.relay(), list[int]()
 
-        def known(connection: Connection, published: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        def known(connection: Connection, published: Sequence[uuid.UUID], _after: str) -> set[uuid.UUID]:
             scans.append(len(published))
             connection.execute("SELECT pg_sleep(3600)")
             return set()

@@ -141,7 +141,8 @@ def test_a_failover_under_load(failover: FailoverSetup) -> None:
     effects = consumer.consume()
     assert max(effects.values()) == 1
     assert recorded <= effects.keys()
-    assert effects.keys() - recorded == failover.extra(new) >= set(lost)
+    assert effects.keys() - recorded == failover.extra(new) == set()
+    assert set(lost) <= {row[0] for row in consumer.db.execute("SELECT event_id::text FROM dead_letters")}
     assert new.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
     assert new.one("SELECT count(*) = count(DISTINCT position) FROM public.outbox")
     inherited = {event_id: index for index, event_id in enumerate(new.outbox())}

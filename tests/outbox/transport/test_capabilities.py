@@ -16,7 +16,7 @@ from outbox.transport import MemoryTransport, PendingEntry, Router, Transport
 from outbox.transport.capabilities import capabilities_of
 from tests.support.restore import records
 
-ALL = {"checkpoints", "backfills", "reports", "leases", "delays", "pending_entries"}
+ALL = {"checkpoints", "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries"}
 
 
 class Forwarding:
@@ -47,7 +47,7 @@ def router(redis_url: str, prefix: str) -> Iterator[Router]:
 def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - {"reports"}
-    assert offered(router.streams) == {"checkpoints", "backfills", "leases", "pending_entries"}
+    assert offered(router.streams) == {"checkpoints", "backfills", "leases", "pending_entries", "lost_entries"}
     assert offered(router.lists) == {"checkpoints", "backfills", "leases", "delays"}
     assert offered(MemoryTransport()) == {"pending_entries"}
 

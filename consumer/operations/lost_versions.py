@@ -1,0 +1,81 @@
+"""Find and repair the keys whose version was set by an event that the outbox has lost.
+
+Workers do this themselves for the lost events that were still in Redis. After a restore from an older backup, only the
+ledger knows of the others, and only by ID.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+
+from consumer.ledger import Connection, Entity
+from consumer.ledger.actions import OperatorActions
+from consumer.ledger.lost_events import LostEvents
+from outbox.store import Store
+from outbox.transport import topic_of
+
+#: Events per ledger lookup.
+_PAGE = 5000
+
+
+@dataclass(slots=True)
+class LostVersion:
+    """A key whose stored version may come from a lost event.
+
+    Attributes:
+        applied: The highest applied version among the events in the outbox.
+        suppressed: ID and outbox position of the events above it that were dropped as stale, by ascending version.
+        lowest_suppressed: The version of the first of them.
+    """
+
+    entity: Entity
+    stored: int | None
+    applied: int | None = None
+    suppressed: list[tuple[uuid.UUID, int]] = field(default_factory=list)
+    lowest_suppressed: int | None = None
+
+    @property
+    def correct(self) -> int | None:
+        """The version to store. A sequence keeps `stored` until an event in the outbox shows where it continues."""
+        if self.applied is not None or not self.entity.is_sequence:
+            return self.applied
+        return self.stored if self.lowest_suppressed is None else self.lowest_suppressed - 1
+
+
+def find_lost_versions(
+    store: Store, outbox: Connection, queries: LostEvents, ledger: Connection, extra: Sequence[uuid.UUID]
+) -> Iterator[LostVersion]:
+    """Yield the keys that were last changed by one of the `extra` events. Both connections must be in a transaction."""
+    topics = {topic_of(head.stream) for head in store.batches.heads(outbox)}  # another outbox may publish the others
+    versions = queries.versions_set_by(ledger, extra)
+    found = {entity: LostVersion(entity, version) for entity, version in versions if entity.topic in topics}
+    if not found:
+        return
+    actions = OperatorActions(queries.consumer, queries.schema)
+    events = store.events.versions_of(outbox, {(entity.topic, entity.key) for entity in found})
+    while page := list(islice(events, _PAGE)):
+        outcomes = actions.outcomes(ledger, [row[0] for row in page], lock=False)
+        for event_id, position, topic, event_type, key, version in page:
+            each = found.get(Entity(topic, event_type, key)) or found.get(Entity(topic, "", key))
+            if each is None or each.applied is not None:
+                continue
+            if outcomes.get(event_id) == "applied":
+                each.applied = version
+            elif outcomes.get(event_id) == "stale":
+                each.suppressed.insert(0, (event_id, position))
+                each.lowest_suppressed = version
+    for each in found.values():
+        if each.suppressed or (each.stored or 0) > (each.applied or 0):
+            yield each
+
+
+def repair_lost_version(queries: LostEvents, ledger: Connection, found: LostVersion) -> bool:
+    """Store the correct version, and forget the suppressed events. Return False if the key has changed meanwhile."""
+    with ledger.transaction():
+        if not queries.replace_version(ledger, found.entity, found.stored, found.correct):
+            return False
+        queries.forget_stale(ledger, [event_id for event_id, _ in found.suppressed])
+    return True

@@ -1,0 +1,77 @@
+"""The list of a stream's entries whose events PostgreSQL lost in a failover or restore.
+
+The list is the stream ``{stream}:lost``. It holds copies, because a consumer needs the key and version of an event that
+it has applied, and whose entry may be trimmed at any time.
+
+Invariants:
+
+* A copy has the ID of its entry, so several relays can add the same entries, and a reader needs only a cursor.
+* The relay adds the entries before it publishes anything else to the stream. A worker that reads the list after a
+  delivery therefore finds every lost event that precedes the delivery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from outbox.errors import TransportError
+from outbox.transport.redis.servers import Command, Servers, run_command
+from outbox.transport.stream import lookup
+from outbox.transport.stream.replies import entry_order, parse_deliveries
+from outbox.transport.types import Delivery
+
+#: Entries per reply. Each may be a megabyte.
+_PAGE = 100
+
+
+class LostEntries:
+    """Writes and reads the lists. Every method may raise `TransportError`."""
+
+    def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
+        self._servers, self._key_of = servers, key_of
+
+    # --- the relay's side ---
+
+    def candidates(self, stream: str) -> Iterator[list[Delivery]]:
+        """Yield the entries of the stream itself in pages, newest first."""
+        return lookup.pages_backwards(self._servers, self._key_of(stream), stream)
+
+    def add(self, stream: str, receipts: Sequence[str]) -> None:
+        """Copy entries to the list, unless it has them or they were trimmed."""
+        source, key = self._key_of(stream), self._list_key(stream)
+        ordered = sorted(receipts, key=entry_order)
+        for start in range(0, len(ordered), _PAGE):
+            found = self._run([(source, (b"XRANGE", source, each, each)) for each in ordered[start : start + _PAGE]])
+            self._run([(key, (b"XADD", key, receipt, *fields)) for reply in found for receipt, fields in reply or ()])
+
+    # --- the consumer's side ---
+
+    def read(self, cursors: Mapping[str, str]) -> dict[str, list[Delivery] | TransportError]:
+        """Return the page of each stream's list that follows an entry ID, in one round trip."""
+        keys = {stream: self._list_key(stream) for stream in cursors}
+        commands = [(key, (b"XRANGE", key, f"({cursors[name]}", "+", b"COUNT", _PAGE)) for name, key in keys.items()]
+        return {
+            stream: reply if isinstance(reply, TransportError) else parse_deliveries(stream, reply)
+            for stream, reply in zip(keys, self._servers.run(commands), strict=True)
+        }
+
+    def first_receipt(self, stream: str) -> str | None:
+        """Return the ID of the oldest entry in the stream itself. Older ones can no longer be delivered."""
+        key = self._key_of(stream)
+        found = parse_deliveries(stream, run_command(self._servers, key, (b"XRANGE", key, "-", "+", b"COUNT", 1)))
+        return found[0].receipt if found else None
+
+    def trim(self, stream: str, receipt: str) -> None:
+        """Delete the copies older than an entry ID."""
+        key = self._list_key(stream)
+        run_command(self._servers, key, (b"XTRIM", key, b"MINID", receipt))
+
+    def _list_key(self, stream: str) -> str:
+        return f"{self._key_of(stream)}:lost"
+
+    def _run(self, commands: Sequence[tuple[str, Command]]) -> list[list[tuple[bytes, list[bytes]]]]:
+        replies = self._servers.run(commands) if commands else []
+        for reply in replies:
+            if isinstance(reply, TransportError) and "equal or smaller" not in str(reply):  # XADD of a present ID
+                raise reply
+        return replies

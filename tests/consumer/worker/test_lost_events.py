@@ -1,0 +1,365 @@
+"""Events that were published, and then lost by the outbox's database."""
+
+import tempfile
+import uuid
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from consumer import Consumer, Order, Retry
+from consumer.ledger.lost_events import LostEvents
+from consumer.operations.lost_versions import repair_lost_version
+from consumer.operations.reconcile import reconcile
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import operations
+from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportUnavailable
+from outbox.operations.problems import consumer_problems
+from outbox.store import Store
+from outbox.transport.stream.lost import LostEntries
+from tests.support.clocks import advance_clock
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
+from tests.support.restore import expire_lease
+from tests.support.restores import Database, actions
+from tests.support.waiting import eventually
+
+refused = set()
+
+
+def refuse(event, session):
+    if event.version in refused:
+        raise RuntimeError("not yet")
+    note(event, session)
+
+
+app = Consumer("ledger", topics=[TOPIC], retry=Retry(attempts=1000))
+for order in Order:
+    app.on(order.name, order=order)(refuse)
+
+
+class Failover:
+    """An outbox that can lose its newest events, and a consumer with its own database."""
+
+    def __init__(self, stack, outbox, url):
+        self._stack, self.outbox, self.own = stack, outbox, Database(url, stack)
+        self.relay = outbox.relay()
+
+    def publish(self, order, *versions, key="A", **fields):
+        ids = [self.outbox.write(type=order.name, key=key, version=each, **fields)[0] for each in versions]
+        drain(self.relay)
+        return ids
+
+    def back_up(self):
+        self.backup = self.outbox.one("SELECT max(position), (SELECT max(seq) FROM outbox_batch) FROM outbox")
+
+    def lose(self):
+        """Revert the outbox to the backup. The next relay has yet to notice."""
+        self.relay.close()
+        position, seq = self.backup
+        self.outbox.db.execute("DELETE FROM outbox WHERE position > %s", (position,))
+        self.outbox.db.execute("DELETE FROM outbox_stream WHERE seq > %s", (seq,))
+        self.outbox.db.execute("DELETE FROM outbox_batch WHERE seq > %s", (seq,))
+        self.outbox.db.execute("UPDATE outbox_group SET acked = least(acked, %s)", (seq,))
+        expire_lease(self.outbox)
+        self.relay = self.outbox.relay()
+
+    def fail_over(self):
+        self.lose()
+        drain(self.relay)
+
+    def worker(self, **settings):
+        urls = {"database_url": self.own.url, "redis_url": self.outbox.redis_url, "key_prefix": self.outbox.prefix}
+        worker = Worker(app, ConsumerSettings(**urls, block_seconds=0.001, **settings))
+        self._stack.callback(worker.close)
+        return worker
+
+    def run(self, worker):
+        """Process every published entry."""
+
+        def is_idle():
+            worker.run_once()
+            streams = [self.outbox.key(TOPIC), self.outbox.key(f"{TOPIC}:@ledger")]
+            groups = [group for name in streams for group in self.outbox.redis.xinfo_groups(name)]
+            return not any(group["pending"] or group["lag"] for group in groups)
+
+        eventually(is_idle)
+
+    def effects(self):
+        return [row[0] for row in self.own.db.execute("SELECT event_id::text FROM effects ORDER BY number")]
+
+    def letters(self):
+        return self.own.db.execute("SELECT event_id::text, reason FROM dead_letters ORDER BY id").fetchall()
+
+    def problems(self):
+        report = operations.status(self.outbox.settings()).consumers[0]
+        return [(each.level, each.code, each.what) for each in consumer_problems(report)]
+
+    def reconcile(self):
+        with self.outbox.connect() as recorded, psycopg.connect(self.own.url) as ledger:
+            now = Store().events.now(recorded)
+            return reconcile(app, recorded, ledger, since=now - timedelta(days=1), now=now, grace=timedelta(0))
+
+    def repair(self):
+        """Run the command, and return its exit code and output."""
+        with tempfile.NamedTemporaryFile() as log:
+            process = self.outbox.start(
+                *("consumer", "reconcile", f"{__name__}:app", "--repair"),
+                log=Path(log.name),
+                DATABASE_URL=self.own.url,
+                OUTBOX_DATABASE_URL=self.outbox.database_url,
+            )
+            return process.wait(), log.read().decode()
+
+
+@pytest.fixture
+def failover(database_url, redis_url, prefix, new_database_url):
+    refused.clear()
+    with ExitStack() as stack:
+        yield Failover(stack, stack.enter_context(RelayHarness(database_url, redis_url, prefix)), new_database_url())
+
+
+def begin(failover, order, **settings):
+    """Apply version 1 and back up. Return the worker, and that event's ID in a list."""
+    worker, first = failover.worker(**settings), failover.publish(order, 1)
+    failover.run(worker)
+    failover.back_up()
+    return worker, first
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("order", list(Order))
+def test_unread_lost_event_is_dead_lettered(failover, order, concurrency):
+    worker, first = begin(failover, order, concurrency=concurrency)
+    lost = failover.publish(order, 2, 3)
+    failover.fail_over()
+    committed = failover.publish(order, 2)
+    failover.run(worker)
+    assert failover.effects() == first + committed
+    assert failover.letters() == [(each, "lost") for each in lost]
+    assert not failover.reconcile().extra
+
+
+@pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
+def test_committed_event_applies_after_an_applied_lost_one(failover, order):
+    worker, first = begin(failover, order)
+    lost = failover.publish(order, 2, 3)
+    failover.run(worker)
+    failover.fail_over()
+    failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
+    committed = failover.publish(order, 2, 3)
+    failover.run(worker)
+    failover.publish(order, 2)  # versions are compared again
+    failover.run(worker)
+    assert failover.effects() == first + lost + committed
+    assert failover.letters() == [(each, "lost_applied") for each in lost]
+
+
+def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
+    worker, _ = begin(failover, Order.LATEST, dead_letter_limit=1)
+    failover.publish(Order.LATEST, 1, key="B, C")
+    failover.run(worker)
+    failover.publish(Order.LATEST, 2)
+    failover.fail_over()
+    for _ in range(2):  # an idle worker finds them too
+        advance_clock(worker, 10)
+        failover.run(worker)
+    cause = "1 event that the outbox's database lost in a failover or restore"
+    assert failover.problems() == [
+        ("error", "events-lost", f"consumer ledger has applied {cause}; keys: 'B, C'"),
+        ("warning", "events-lost", f"consumer ledger has dead-lettered {cause}"),
+    ]
+    failover.own.db.execute("DELETE FROM dead_letters")
+    worker.close()
+    failover.run(failover.worker())
+    assert (failover.letters(), failover.problems()) == ([], [])
+
+
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
+def test_lost_event_that_awaits_a_retry_is_dead_lettered_and_frees_its_key(failover, order):
+    worker, first = begin(failover, order)
+    refused.add(2)
+    lost = failover.publish(order, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(order, 3)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + committed, [(*lost, "lost")])
+    assert failover.own.db.execute("SELECT FROM message_failures").fetchall() == []
+
+
+@pytest.mark.parametrize("redis_loses_data", [False, True])
+@pytest.mark.parametrize("was_applied", [False, True])
+def test_lost_event_that_is_recorded_again_is_applied_once(failover, was_applied, redis_loses_data):
+    worker, first = begin(failover, Order.NEXT)
+    (lost,) = failover.publish(Order.NEXT, 2)
+    if was_applied:
+        failover.run(worker)
+    failover.fail_over()
+    advance_clock(worker, 10)
+    failover.run(worker)
+    assert len(failover.letters()) == 1
+    if redis_loses_data:
+        failover.outbox.redis.delete(failover.outbox.key() + ":lost")
+        worker.close()
+        worker = failover.worker()
+    failover.publish(Order.NEXT, 2, id=uuid.UUID(lost))
+    third = failover.publish(Order.NEXT, 3)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == ([*first, lost, *third], [])
+
+
+def test_event_whose_batch_alone_was_lost_is_applied(failover, caplog):
+    worker, first = begin(failover, Order.NEXT)
+    unsealed = failover.outbox.write(type="NEXT", version=2)
+    failover.back_up()
+    drain(failover.relay)
+    failover.fail_over()
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + unsealed, [])
+    assert "events_lost" not in actions(caplog)
+
+
+def test_replayed_event_is_not_lost(failover):
+    worker, first = begin(failover, Order.ANY)
+    first += failover.publish(Order.ANY, 2) + failover.publish(Order.ANY, 3)
+    failover.back_up()
+    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--yes").wait() == 0
+    lost = failover.publish(Order.ANY, 4)
+    failover.fail_over()
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
+
+
+def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):
+    failover.publish(Order.ANY, 1)
+    failover.back_up()
+    failover.publish(Order.ANY, 2)
+    failover.fail_over()
+    committed = failover.publish(Order.ANY, 2)
+    failover.outbox.redis.xtrim(failover.outbox.key(), 1, approximate=False)
+    failover.worker().run_once()
+    assert (failover.effects(), failover.letters()) == (committed, [])
+
+
+@pytest.mark.parametrize(
+    ("owner", "step", "error"),
+    [
+        (LostEntries, "read", TransportUnavailable("timed out", "TIMEOUT")),
+        (LostEntries, "first_receipt", TransportUnavailable("timed out", "TIMEOUT")),
+        (LostEvents, "unrecorded", psycopg.OperationalError("closed")),
+        (LostEvents, "revoke_version", psycopg.OperationalError("closed")),
+    ],
+)
+def test_worker_repeats_an_interrupted_step(failover, monkeypatch, owner, step, error):
+    worker, first = begin(failover, Order.NEXT, takeover_seconds=600)
+    lost = failover.publish(Order.NEXT, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(Order.NEXT, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, step, failing_after(getattr(owner, step), error))
+        with pytest.raises((TransportUnavailable, DatabaseUnavailable)):
+            failover.run(worker)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
+
+
+def failing_after(function, error):
+    def call(*arguments):
+        function(*arguments)
+        raise error
+
+    return call
+
+
+def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch):
+    worker, first = begin(failover, Order.NEXT)
+    lost = failover.publish(Order.NEXT, 2)
+    failover.lose()
+    committed = failover.outbox.write(type="NEXT", version=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(LostEntries, "add", failing_after(LostEntries.add, TransportUnavailable("no reply", "TIMEOUT")))
+        with pytest.raises(TransportUnavailable):
+            drain(failover.relay)
+    assert failover.outbox.ids() == first + lost
+    drain(failover.outbox.relay())
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + committed, [(*lost, "lost")])
+
+
+def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog):
+    denied = StreamUnusable("no permissions", "NOPERM")
+    monkeypatch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, denied))
+    _, first = begin(failover, Order.ANY)
+    assert (failover.effects(), actions(caplog) & {"lost_events_denied"}) == (first, {"lost_events_denied"})
+
+
+def test_list_spans_pages_and_expires_with_the_ledger(failover, monkeypatch):
+    monkeypatch.setattr("outbox.transport.stream.lost._PAGE", 2)
+    monkeypatch.setattr("outbox.transport.stream.lookup._PAGE", 2)
+    worker, first = begin(failover, Order.NEXT)
+    lost = failover.publish(Order.NEXT, *range(2, 7))
+    failover.run(worker)
+    key = failover.outbox.key() + ":lost"
+    failover.outbox.redis.xadd(key, {"id": "long ago"}, id="1-1")
+    failover.fail_over()
+    committed = failover.publish(Order.NEXT, 2)
+    advance_clock(worker, 100)
+    failover.run(worker)
+    assert failover.effects() == first + lost + committed
+    assert failover.outbox.redis.xlen(key) == len(failover.letters()) == 5
+
+
+def lose_trimmed_versions(failover, order):
+    """Restore a backup whose lost events are no longer in Redis."""
+    worker, applied = begin(failover, order)
+    applied += failover.publish(order, 2, 3, 4)
+    failover.run(worker)
+    failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
+    failover.fail_over()
+    return worker, applied
+
+
+@pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
+def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, order):
+    worker, applied = lose_trimmed_versions(failover, order)
+    suppressed = failover.publish(order, 2)
+    failover.run(worker)
+    assert failover.effects() == applied
+    code, output = failover.repair()
+    assert code == 3
+    assert f"committed ones:\n  {TOPIC} A\n" in output
+    failover.run(worker)
+    following = failover.publish(order, 3)
+    failover.run(worker)
+    assert failover.effects() == applied + suppressed + following
+    assert failover.reconcile().lost_versions == []
+
+
+def test_sequence_without_retained_events_is_repaired_once_it_has_one(failover):
+    worker, _ = lose_trimmed_versions(failover, Order.NEXT)
+    failover.outbox.db.execute("UPDATE outbox SET key = 'other'")
+    (found,) = failover.reconcile().lost_versions
+    assert (found.stored, found.correct) == (4, 4)
+    failover.publish(Order.NEXT, 2)
+    failover.run(worker)
+    (found,) = failover.reconcile().lost_versions
+    assert (found.stored, found.correct) == (4, 1)
+    failover.publish(Order.NEXT, 5)
+    failover.run(worker)
+    assert not repair_lost_version(LostEvents("ledger"), failover.own.db, found), "the key has changed meanwhile"
+
+
+def test_versions_from_another_outbox_are_not_lost(failover):
+    worker, _ = begin(failover, Order.LATEST)
+    failover.publish(Order.LATEST, 2, topic="other")
+    failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    failover.outbox.db.execute("DELETE FROM outbox WHERE topic = %s", (TOPIC,))
+    failover.outbox.db.execute("DELETE FROM outbox_stream WHERE stream = %s", (TOPIC,))
+    failover.outbox.db.execute("UPDATE outbox SET created_at = now() - interval '1 hour'")
+    report = failover.reconcile()
+    assert (len(report.extra), report.lost_versions) == (2, [])
