@@ -242,6 +242,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("writer", Uuid, nullable=False, doc="identifies a sequence of one worker's checkpoints"),
         Column("seq", BigInteger, nullable=False, doc="advanced before each acknowledgement"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
+        Column("newest_batch", BigInteger, doc="the newest outbox batch, of any stream, that the checkpoint covers"),
         PrimaryKeyConstraint("consumer", "writer"),
         info={"doc": "Checkpoints that Redis also stores. A database that lacks one was restored or is a copy."},
     )
@@ -254,6 +255,8 @@ def metadata(schema: str = "public") -> MetaData:
         Column("refused_since", time, doc="start of the conflict in which this database is refused as a copy"),
         Column("refused_until", time, doc="when it was last refused"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
+        Column("start", Text, doc="the first position, or the one after the last dismissal"),
+        Column("acknowledged", Text, doc="the group's position, which also advances while a gap is pending"),
         PrimaryKeyConstraint("consumer", "stream"),
         info={"doc": "Each consumer's position in each stream, from which a restored database is backfilled."},
     )
@@ -285,6 +288,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("retained_since", time, doc="for `expired`, the recording time of the oldest event in the outbox"),
         Column("opened_at", time, nullable=False, server_default=text("now()"), doc="when the gap was detected"),
         Column("progress_at", time, doc="when the backfill last advanced"),
+        Column("newest_batch", BigInteger, doc="the highest value in `consumer_checkpoints` when the gap was detected"),
         PrimaryKeyConstraint("consumer", "stream", "state"),
         info={"doc": "Ranges of a stream that this database may lack; see docs/operations/replay.md."},
     )

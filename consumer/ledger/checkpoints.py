@@ -85,19 +85,28 @@ class Checkpoints(ConsumerQueries):
                     FOR UPDATE SKIP LOCKED
                 )
             )
-            INSERT INTO {{consumer_checkpoints}} (consumer, writer, seq) VALUES (%(consumer)s, %(writer)s, 0)
+            INSERT INTO {{consumer_checkpoints}} (consumer, writer, seq, newest_batch)
+            SELECT %(consumer)s, %(writer)s, 0, max(newest_batch)
+            FROM {{consumer_checkpoints}} WHERE consumer = %(consumer)s
             ON CONFLICT (consumer, writer) DO UPDATE SET updated_at = now() RETURNING {_SERVER}
         """
         [(server,)] = self._transact(connection, statement, writer=writer, referenced=uuid_array(referenced))
         return str(server)
 
-    def advance(self, connection: Connection, writer: uuid.UUID, previous: int, seq: int) -> str | None:
-        """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing."""
+    def advance(
+        self, connection: Connection, writer: uuid.UUID, previous: int, seq: int, batch: int | None = None
+    ) -> str | None:
+        """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing.
+
+        Args:
+            batch: The newest outbox batch that the checkpoint covers.
+        """
         statement = f"""
-            UPDATE {{consumer_checkpoints}} SET seq = greatest(seq, %(seq)s), updated_at = now()
+            UPDATE {{consumer_checkpoints}}
+            SET seq = greatest(seq, %(seq)s), newest_batch = greatest(newest_batch, %(batch)s), updated_at = now()
             WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(previous)s RETURNING {_SERVER}
         """
-        rows = self._transact(connection, statement, writer=writer, previous=previous, seq=seq)
+        rows = self._transact(connection, statement, writer=writer, previous=previous, seq=seq, batch=batch)
         return str(rows[0][0]) if rows else None
 
     def save_positions(
@@ -105,11 +114,12 @@ class Checkpoints(ConsumerQueries):
     ) -> None:
         """Store positions if the database has the writer's checkpoint `seq`.
 
-        A stored position is kept if the new one is None or the stream has a pending gap.
+        A stored position is kept if the new one is None or the stream has a pending gap. In the latter case the new one
+        takes effect if the gap is dismissed.
         """
         statement = """
-            INSERT INTO {consumer_positions} AS p (consumer, stream, position)
-            SELECT %(consumer)s, stream, CASE WHEN NOT EXISTS (
+            INSERT INTO {consumer_positions} AS p (consumer, stream, acknowledged, position)
+            SELECT %(consumer)s, stream, position, CASE WHEN NOT EXISTS (
                 SELECT FROM {consumer_gaps} g
                 WHERE g.consumer = %(consumer)s AND g.stream = new.stream AND g.state = 'pending'
             ) THEN position END
@@ -120,7 +130,8 @@ class Checkpoints(ConsumerQueries):
             )
             ORDER BY stream
             ON CONFLICT (consumer, stream) DO UPDATE
-            SET position = coalesce(excluded.position, p.position), updated_at = now()
+            SET position = coalesce(excluded.position, p.position), start = coalesce(p.start, p.position),
+                acknowledged = coalesce(excluded.acknowledged, p.acknowledged), updated_at = now()
         """
         self._transact(
             connection, statement, streams=list(positions), positions=list(positions.values()), writer=writer, seq=seq

@@ -8,6 +8,7 @@ Invariants:
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
   and the gap is closed regardless, the gap that the failover opens therefore covers that page.
+* A dismissal moves the position past the gap, so no later gap includes the dismissed events.
 * Each write is one transaction and one round trip, so a frozen worker holds no lock on this table. Connections use
   autocommit. A write that times out on another session's lock raises ``LockNotAvailable``.
 """
@@ -112,9 +113,10 @@ class Gaps(ConsumerQueries):
                 UPDATE {{consumer_positions}} SET position = NULL FROM guard
                 WHERE consumer = %(consumer)s AND stream = %(stream)s AND %(after)s::text IS NULL
             )
-            INSERT INTO {{consumer_gaps}} AS g (consumer, stream, state, cause, after, progress_at)
+            INSERT INTO {{consumer_gaps}} AS g (consumer, stream, state, cause, after, progress_at, newest_batch)
             SELECT %(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
-                   CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END
+                   CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END,
+                   (SELECT max(newest_batch) FROM {{consumer_checkpoints}} WHERE consumer = %(consumer)s)
             FROM guard
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
@@ -126,6 +128,17 @@ class Gaps(ConsumerQueries):
                 progress_at = coalesce(excluded.progress_at, g.progress_at)
         """
         self._transact(connection, statement, **values)
+
+    def bounds(self, connection: Connection, gap: Gap) -> tuple[str | None, int | None]:
+        """Return `BackfillRequest.start` and `BackfillRequest.newest_batch` for a gap."""
+        # Without a position, this database is not known to be complete through any batch.
+        statement = """
+            SELECT CASE WHEN position IS NOT NULL THEN start END, newest_batch
+            FROM {consumer_gaps} LEFT JOIN {consumer_positions} USING (consumer, stream)
+            WHERE consumer = %s AND stream = %s AND state = %s
+        """
+        rows = self._run(connection, statement, (self.consumer, gap.stream, gap.state))
+        return next(((start, batch) for start, batch in rows), (None, None))
 
     def new_topics(self, connection: Connection, topics: Sequence[str]) -> list[str]:
         """Return the topics for which `Retention.register` has not run."""
@@ -175,6 +188,14 @@ class Gaps(ConsumerQueries):
         statement += " SELECT 1 FROM changed"
         return bool(self._transact(connection, statement, stream=gap.stream, request=gap.request, **values))
 
+    def save_acknowledged(self, connection: Connection, stream: str, position: str) -> None:
+        """Store the position that a dismissal moves to, as reported by the relay. Redis may have lost it."""
+        statement = """
+            UPDATE {consumer_positions} SET acknowledged = %(position)s
+            WHERE consumer = %(consumer)s AND stream = %(stream)s
+        """
+        self._transact(connection, statement, stream=stream, position=position)
+
     def start_clock(self, connection: Connection, gap: Gap) -> None:
         """Begin to measure `Gap.idle_seconds`, unless that has begun."""
         if gap.idle_seconds is not None:
@@ -185,10 +206,22 @@ class Gaps(ConsumerQueries):
         self._transact(connection, statement, stream=gap.stream, request=gap.request)
 
     def dismiss(self, connection: Connection, gap: Gap) -> bool:
-        """Delete a gap even if it has advanced. Return whether it still existed."""
+        """Delete a gap even if it has advanced. Return whether it still existed.
+
+        Unless a pending gap remains, the group's position becomes the consumer's position and start.
+        """
         statement = """
-            DELETE FROM {consumer_gaps} WHERE consumer = %(consumer)s AND stream = %(stream)s AND state = %(state)s
-            RETURNING 1
+            WITH dismissed AS (
+                DELETE FROM {consumer_gaps}
+                WHERE consumer = %(consumer)s AND stream = %(stream)s AND state = %(state)s RETURNING 1
+            ), advanced AS (
+                UPDATE {consumer_positions} p SET position = acknowledged, start = acknowledged FROM dismissed
+                WHERE consumer = %(consumer)s AND stream = %(stream)s AND acknowledged IS NOT NULL AND NOT EXISTS (
+                    SELECT FROM {consumer_gaps} g
+                    WHERE (g.consumer, g.stream, g.state) = (p.consumer, p.stream, 'pending') AND g.state <> %(state)s
+                )
+            )
+            SELECT 1 FROM dismissed
         """
         return bool(self._transact(connection, statement, stream=gap.stream, state=gap.state))
 

@@ -125,7 +125,7 @@ class Deliveries:
         with self._lock:
             items = list(self._finished.values())
         if deliveries := [item.delivery for item in items]:
-            self._checkpointer.save({delivery.stream for delivery in deliveries})
+            self._checkpointer.save(deliveries)
             settled = [[item.settled for item in items]] if self._context.consumer.has_queues else []
             self._transport.ack(self._group, deliveries, *settled)
             self.forget(deliveries)

@@ -16,7 +16,7 @@ from outbox.store import Batch, Row, StreamPart
 from outbox.transport import Marker, StreamState, batch_number, is_queue, topic_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
-_POSITION = re.compile(r"([0-9]{1,18})/([0-9]{1,18}:[0-9A-Za-z-]+)")
+_POSITION = re.compile(r"[0-9]{1,18}/([0-9]{1,18}:[0-9A-Za-z-]+)")
 #: Batches from which `count` takes its sample.
 _SAMPLED_BATCHES = 8
 
@@ -36,7 +36,8 @@ class BackfillRange:
         self.consumer, self.stream, self.request, self._state = consumer, stream, request, state
         self.after = self.through = self.listable = self._events = 0
         self.is_published = False
-        self._position = request.after
+        self._position: str | None = None
+        self._acknowledged: str | None = None
         self._expired: Literal["certain", "possible"] | None = None
 
     @classmethod
@@ -74,24 +75,37 @@ class BackfillRange:
         self.is_published = stream.seq <= max(finished, self._state.marker.seq if self._state.marker else 0)
         acked, started = self._group_progress() or (0, newest)
         self.through = max(finished, min(started, newest))
-        position = _POSITION.fullmatch(request.after or "")
-        if position and self._is_known(position[2]):
-            self.after = int(position[1])
-        else:  # the batch numbers may belong to another history of the outbox
-            self._position = None
+        # The numbers of an unknown position belong to another history of the outbox.
+        known = (each for each in (request.after, request.start) if self._is_known_position(each))
+        self._position = next(known, None) if request.after else None
+        self.after = int(self._position.partition("/")[0]) if self._position else 0
         if request.mode == "count":
             others = min((seq for name, seq in stream.acked.items() if name != self.consumer), default=0)
             self.through = others if request.through is None else request.through
-        elif request.through is not None and self._position is not None:
+        elif request.through is not None and self._position and self._position == request.after:
             self.through = min(request.through, newest)
         self.listable = min(self.through, max(finished, acked))
         if is_queue(self.stream) or (self._state.marker is None and request.mode == "list"):
             self.through = self.listable  # later batches are still to be published
         self._events = self._batches.events_between(self._connection, self.stream, self.after, self.through)
-        # Retention deletes only batches that the group has finished.
         oldest = self._batches.oldest_seq(self._connection) or 0
+        if self.after < self.listable and (basis := self._batches.up_to(self._connection, max(self.listable, oldest))):
+            self._acknowledged = _position(self.listable, basis)
+        # Retention deletes only batches that the group has finished.
         if self.after < finished and self.after + 1 < oldest:
-            self._expired = "certain" if self._position and finished < oldest else "possible"
+            self._record_expiry(finished if finished < oldest else 0)
+
+    def _record_expiry(self, finished: int) -> None:
+        """Record that the range has expired events. `finished` is a batch among them that the group finished, or 0.
+
+        The position alone is no evidence of a loss, because it lags behind the acknowledgements by a few seconds.
+        A queue's progress is none either: it passes cancelled and long-delayed jobs without a worker.
+        """
+        seen = self.request.newest_batch
+        if self._position and seen is not None and seen < finished and not is_queue(self.stream):
+            self._expired = "certain"
+        else:
+            self._expired = self._expired or "possible"
 
     def _group_progress(self) -> tuple[int, int] | None:
         """Return the last batch that the group has finished and the last that it may have started, if Redis knows."""
@@ -104,6 +118,10 @@ class BackfillRange:
         if group is None or group.acked is None or group.delivered is None or self._state.missing:
             return None
         return (group.acked, group.delivered + bool(group.undelivered)) if self._is_known(group.basis) else None
+
+    def _is_known_position(self, position: str | None) -> bool:
+        found = _POSITION.fullmatch(position or "")
+        return found is not None and self._is_known(found[1])
 
     def _is_known(self, label: str) -> bool:
         return batch_number(label) is not None and bool(self._batches.known_labels(self._connection, [label]))
@@ -124,7 +142,7 @@ class BackfillRange:
                     return
                 rows = self._rows(batch, share)
                 if len(rows) < share.events:  # rows can expire before their batch
-                    self._expired = "certain"
+                    self._record_expiry(batch.seq)
                 yield rows
                 self._advance(batch.seq, batch)
                 events -= len(rows)
@@ -134,7 +152,7 @@ class BackfillRange:
         self.after = max(self.after, self.through)
 
     def _advance(self, after: int, basis: Batch) -> None:
-        self.after, self._position = after, f"{after}/{Marker(0, basis.seq, basis.token).label}"
+        self.after, self._position = after, _position(after, basis)
 
     def _rows(self, batch: Batch, share: StreamPart) -> list[Row]:
         topic = topic_of(self.stream)
@@ -171,5 +189,11 @@ class BackfillRange:
             self.after >= self.through,
             expired=self._expired,
             retained_since=since,
+            acknowledged=self._acknowledged,
             **contents,
         )
+
+
+def _position(after: int, basis: Batch) -> str:
+    """Return the position after a batch. `basis` is that batch or a later one, and identifies the outbox's history."""
+    return f"{after}/{Marker(0, basis.seq, basis.token).label}"

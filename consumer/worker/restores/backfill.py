@@ -34,21 +34,23 @@ _LOGGED_IDS = 20
 _LOCK_TIMEOUT_SECONDS = 0.25
 
 
-def request_for(gap: Gap) -> BackfillRequest:
-    """Return the request for a gap's next page."""
-    mode: Literal["publish", "list", "count"] = "publish"
+def mode_of(gap: Gap) -> Literal["publish", "list", "count"]:
+    """Return the `BackfillRequest.mode` for a gap."""
     if gap.state == "skipped":
-        mode = "count"
-    elif gap.cause == "unverified" or is_queue(gap.stream):
-        mode = "list"
-    return BackfillRequest(gap.request, mode, gap.after, gap.through, gap.remainder, gap.sample)
+        return "count"
+    return "list" if gap.cause == "unverified" or is_queue(gap.stream) else "publish"
 
 
 class Backfiller:
-    """Checks that a page has been processed, and stores the result."""
+    """Builds the request for a page, checks that the page has been processed, and stores the result."""
 
     def __init__(self, context: WorkerContext, ledger: Ledger) -> None:
         self._consumer, self._transport, self._ledger = context.consumer, context.transport, ledger
+
+    def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
+        """Return the request for a gap's next page."""
+        bounds = self._ledger.gaps.bounds(connection, gap)
+        return BackfillRequest(gap.request, mode_of(gap), gap.after, gap.through, gap.remainder, gap.sample, *bounds)
 
     def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
         """Update or close the gap. Return False if the page is still being processed.
@@ -56,7 +58,7 @@ class Backfiller:
         Raises:
             psycopg.errors.LockNotAvailable: Another session has locked the gap or the page's ledger rows.
         """
-        mode = request_for(gap).mode
+        mode = mode_of(gap)
         if mode == "count":
             self._counted(connection, gap, reply)
         elif mode == "list":
@@ -150,6 +152,8 @@ class Backfiller:
         # A late consumer asks only for retained events. An unverified gap is reported only on evidence.
         if reply.expired and (gap.cause == "restored" or (gap.cause, reply.expired) == ("unverified", "certain")):
             expired = ExpiredRange(gap.after, reply.retained_since)
+        if reply.acknowledged:
+            gaps.save_acknowledged(connection, gap.stream, reply.acknowledged)
         if reply.done:
             current = gaps.close(connection, gap, expired)
         else:

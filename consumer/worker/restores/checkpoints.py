@@ -31,7 +31,7 @@ from outbox.postgres.connections import response_timeout
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import replay_stream, topic_of
+from outbox.transport import Delivery, batch_number, replay_stream, topic_of
 from outbox.transport.redis.checkpoints import Checkpoint, CheckpointStore, StreamCheckpoints
 
 _log = logging.getLogger("consumer.worker")
@@ -42,6 +42,8 @@ CHECKS = 3
 _CHECKPOINTS_PER_WRITER = 1000
 #: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
 _REMIND_SECONDS = 60.0
+#: Bytes of a batch label that are parsed, so that a number written by another client cannot overflow a bigint.
+_LABEL_BYTES = 20
 
 
 class CheckpointWriter:
@@ -58,10 +60,10 @@ class CheckpointWriter:
         self.seq = self._attempted = 0
         self.server = gateway.query(self._queries.register, self.id, referenced)
 
-    def advance(self) -> bool:
+    def advance(self, batch: int | None) -> bool:
         """Commit the next checkpoint. Return False if the database has lost the previous one."""
         self._attempted += 1  # a value whose reply was lost may have committed, and must not be reused
-        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted)
+        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted, batch)
         if server is not None:
             self.seq, self.server = self._attempted, server
         return server is not None
@@ -103,6 +105,7 @@ class Checkpointer:
         self._on_gap = on_gap
         self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
+        self._batch: int | None = None  # the newest outbox batch whose last entry this worker has finished
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign: list[Checkpoint] | None = None  # at the previous check, if it refused this database
@@ -121,19 +124,23 @@ class Checkpointer:
             self.is_replaced = False
             self._touch_timer.reset(self._takeover_seconds / CHECKS)
 
-    def save(self, streams: Collection[str]) -> None:
-        """Commit a checkpoint and save it in the streams that are about to be acknowledged.
+    def save(self, deliveries: Collection[Delivery]) -> None:
+        """Commit a checkpoint and save it in the streams of the deliveries that are about to be acknowledged.
 
         Raises:
             TransportUnavailable, DatabaseUnavailable, StaleConsumer: Acknowledge nothing.
         """
-        streams = [stream for stream in streams if stream not in self._rejected]
+        for delivery in deliveries:
+            label = delivery.fields.get(b"batch", b"")[:_LABEL_BYTES]  # only a batch's last entry has one
+            if label and delivery.stream in self._published:  # a replay stream has its own numbers
+                self._batch = max(self._batch or 0, batch_number(label.decode(errors="replace")) or 0)
+        streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
         if not (self._store and streams):
             return
-        if not (self._writer and self._writer.advance() and self._writer.server == self._server):
+        if not (self._writer and self._writer.advance(self._batch) and self._writer.server == self._server):
             self._check(self._store, has_unacknowledged=True)
         if self._writer:
-            errors = self._store.save(self._group, streams, self._writer.id, self._writer.seq)
+            errors = self._store.save(self._group, list(streams), self._writer.id, self._writer.seq)
             if unavailable := self._handle_errors(errors):
                 raise unavailable
 
@@ -194,7 +201,7 @@ class Checkpointer:
         writer = self._writer
         if writer is None or writer.seq >= _CHECKPOINTS_PER_WRITER:
             writer = CheckpointWriter(self._gateway, self._queries, writers)
-        if not writer.advance() or writer.server != stored.server:
+        if not writer.advance(self._batch) or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer, self._server, self._reverted = writer, writer.server, False
         obsolete = {each for each in comparison.known if each.writer != writer.id and not comparison.is_active(each)}

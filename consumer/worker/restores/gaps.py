@@ -18,7 +18,7 @@ from consumer.ledger import Connection
 from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
 from consumer.worker.context import WorkerContext
-from consumer.worker.restores.backfill import Backfiller, request_for
+from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.retention import PendingGapReporter
 from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
@@ -128,7 +128,7 @@ class GapTracker:
                     delay = min(delay, wait)
                     # Order.KEY waits for a relay that is known to exist, however long it takes.
                     must_wait = served or (self._consumer.has_key_order and gap.idle_seconds is not None)
-                if must_wait and request_for(gap).mode == "publish":
+                if must_wait and mode_of(gap) == "publish":
                     awaiting.add(gap.stream)
         self._awaiting_backfill = awaiting
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
@@ -167,7 +167,7 @@ class GapTracker:
             has_advanced = reply.done or reply.listed or reply.after != gap.after
             return 0.0 if has_advanced else _PAGE_SECONDS, True
         if request.resend.is_due():
-            channel.send(name, gap.stream, request_for(gap))
+            channel.send(name, gap.stream, self._backfiller.request(connection, gap))
             request.resend.reset(_RESEND_SECONDS)
             # No relay replies for a stream that never had events, and that is not a stall.
             if gap.idle_seconds is None and self._transport.info(gap.stream).keep_seconds is not None:

@@ -33,6 +33,9 @@ class BackfillRequest(msgspec.Struct, frozen=True):
         through: The last batch of the range. If None, the relay determines it.
         remainder: For ``count``, the number of events at the end of batch `through` that are outside the range.
         wanted: For ``list``, the events whose fields to return.
+        start: An earlier position, which replaces `after` if the outbox has lost that batch.
+        newest_batch: The newest batch of any stream that the consumer's database had seen acknowledged when the gap was
+            detected, if known.
     """
 
     id: uuid.UUID
@@ -41,6 +44,8 @@ class BackfillRequest(msgspec.Struct, frozen=True):
     through: Number | None = None
     remainder: Number = 0
     wanted: list[uuid.UUID] = []
+    start: str | None = None
+    newest_batch: Number | None = None
 
 
 class BackfillReply(msgspec.Struct, frozen=True):
@@ -54,8 +59,11 @@ class BackfillReply(msgspec.Struct, frozen=True):
         marker: The replay stream's marker after the page, or None if nothing was published.
         listed: ID and type of the page's events for ``list``, or of a sample for ``count``.
         entries: The fields of some of the wanted events, at least one if any is listed.
-        expired: ``certain`` or ``possible`` if retention has deleted events of the range.
+        expired: Set if retention has deleted batches or events of the range. It is ``certain`` if the group has
+            finished one of them that is later than `BackfillRequest.newest_batch`, which proves that the consumer's
+            database lost commits. Otherwise it is ``possible``.
         retained_since: Recording time of the oldest retained event in Unix seconds, if `expired` is set.
+        acknowledged: The position through which the group has finished the range, unless it has finished none of it.
     """
 
     id: uuid.UUID
@@ -68,6 +76,7 @@ class BackfillReply(msgspec.Struct, frozen=True):
     entries: list[dict[bytes, bytes]] = []
     expired: Literal["certain", "possible"] | None = None
     retained_since: Number | None = None
+    acknowledged: str | None = None
 
 
 class BackfillChannel:

@@ -1,0 +1,221 @@
+"""A gap excludes skipped and dismissed events, and is reported as expired only if the database lost commits."""
+
+from __future__ import annotations
+
+import pytest
+
+from consumer import Consumer
+from consumer.ledger.gaps import Gaps, list_gaps
+from consumer.worker.restores import gaps as gap_tracking
+from outbox.relay.retention import purge_expired
+from outbox.store import Store
+from tests.support.backfill import handlers
+from tests.support.relay_harness import TOPIC, drain
+from tests.support.restore import expire_lease
+from tests.support.restores import actions, back_up_then_apply, check
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch):
+    for name, value in (("_IDLE_SECONDS", 0.0), ("_BUSY_SECONDS", 0.0), ("_RESEND_SECONDS", 0.05)):
+        monkeypatch.setattr(gap_tracking, name, value)
+
+
+@pytest.fixture
+def scene(scenes):
+    created = scenes(consumer=handlers())
+    start_relay(created)
+    return created
+
+
+def start_relay(scene):
+    scene.relay.close()
+    scene.relay = scene.outbox.relay(check_seconds=0.01, trim_seconds=0.01, stream_keep_seconds=0)
+
+
+def gaps(scene):
+    return list_gaps(scene.production.db, "public")
+
+
+def run_until(scene, workers, condition):
+    def step():
+        for process in (scene.relay, *workers):
+            process.run_once()
+        return condition()
+
+    eventually(step, 60)
+
+
+def trim(scene, *workers):
+    """Run until every event is acknowledged, and the outbox has recorded that."""
+    drain(scene.relay)
+    run_until(scene, workers, lambda: not scene.outbox.length())
+
+
+def resume(scene):
+    """Start a worker, run until no gap is pending, and return it."""
+    scene.age()
+    check(worker := scene.worker())
+    run_until(scene, [worker], lambda: all(gap.state != "pending" for gap in gaps(scene)))
+    return worker
+
+
+def dismiss(scene, state):
+    (gap,) = (gap for gap in gaps(scene) if gap.state == state)
+    assert Gaps("ledger", "public").dismiss(scene.production.db, gap)
+
+
+def restart_redis(scene):
+    scene.redis.hset(scene.key, "verified", "an earlier run of the server")
+
+
+def flush_redis(scene):
+    scene.redis.delete(*scene.redis.scan_iter(f"{scene.outbox.prefix}*"))
+
+
+def move_outbox(scene):
+    scene.outbox.db.execute("UPDATE outbox_batch SET seq = seq")
+    expire_lease(scene.outbox)
+    start_relay(scene)
+    drain(scene.relay)
+
+
+def expire(scene, *, other_topic):
+    """Apply retention to everything. It keeps the newest batch, but not its events."""
+    if other_topic:
+        scene.outbox.write(topic="other")
+        drain(scene.relay)
+    newest = Store().batches.newest(scene.outbox.db)
+    while purge_expired(Store(), scene.outbox.db, newest.rest, newest.seq, 0).batches:
+        pass
+    scene.outbox.db.execute("DELETE FROM outbox")  # retention keeps a partition until it is full
+    start_relay(scene)
+
+
+def start_late(scene):
+    """Start a consumer that skips three events and applies one. Return the workers, and the skipped IDs."""
+    first = Consumer("first", topics=[TOPIC])
+    first.ignore("credited")
+    workers = [scene.worker(scene.database(), first)]
+    workers[0].run_once()
+    skipped = scene.outbox.write(3)
+    trim(scene, *workers)
+    workers.append(scene.worker())
+    run_until(scene, workers, lambda: [gap.events for gap in gaps(scene)] == [3])
+    scene.publish(1)
+    trim(scene, *workers)
+    check(workers[1])
+    return workers, skipped
+
+
+@pytest.mark.parametrize("dismissed", [False, True])
+def test_skipped_events_stay_skipped_through_moves_a_flush_and_a_restore(scene, dismissed):
+    (first, worker), skipped = start_late(scene)
+    if dismissed:
+        dismiss(scene, "skipped")
+    backup = scene.production.backup()
+    for fault in (move_outbox, move_outbox, flush_redis, move_outbox, lambda _: scene.production.restore(backup)):
+        worker.close()
+        fault(scene)
+        worker = resume(scene)
+        scene.apply(worker, 1)
+        trim(scene, first, worker)
+    assert [(gap.state, gap.events) for gap in gaps(scene)] == ([] if dismissed else [("skipped", 3)])
+    worker.close()
+    worker = scene.worker(consumer=handlers(start="earliest"))
+    worker.run_once()
+    run_until(scene, [worker], lambda: not gaps(scene))
+    assert scene.production.effects() == sorted(scene.ids + ([] if dismissed else skipped))
+
+
+def test_skipped_events_stay_skipped_if_the_outbox_loses_the_batch_of_the_position(scene):
+    (first, worker), _ = start_late(scene)
+    lost = scene.outbox.write()
+    trim(scene, first, worker)
+    check(worker)
+    worker.close()
+    scene.outbox.db.execute("UPDATE outbox_batch SET token = gen_random_uuid() WHERE seq = 3")
+    flush_redis(scene)
+    move_outbox(scene)
+    resume(scene)
+    assert scene.production.effects() == sorted(scene.ids + lost)
+
+
+@pytest.mark.parametrize("fault", ["restart", "flush", "restore"])
+def test_dismissed_backfill_does_not_return(scene, fault):
+    backup = back_up_then_apply(scene, worker := scene.worker())
+    trim(scene, worker)
+    worker.close()
+    scene.production.restore(backup)
+    del scene.ids[2:]
+    worker = scene.worker()
+    check(worker), check(worker)  # no relay replies
+    worker.close()
+    dismiss(scene, "pending")
+    if fault == "restore":
+        backup = scene.production.backup()
+        scene.apply(worker := resume(scene), 2)
+        worker.close()
+        scene.production.restore(backup)
+    else:
+        (restart_redis if fault == "restart" else flush_redis)(scene)
+    move_outbox(scene)
+    scene.apply(resume(scene), 1)
+
+
+def test_dismissing_a_skipped_gap_keeps_the_position_of_a_pending_one(scene):
+    (first, worker), _ = start_late(scene)
+    backup = scene.production.backup()
+    scene.publish(2)
+    trim(scene, first, worker)
+    worker.close()
+    scene.production.restore(backup)
+    worker = scene.worker()
+    check(worker), check(worker)
+    worker.close()
+    dismiss(scene, "skipped")
+    (pending,) = gaps(scene)
+    assert scene.production.db.execute("SELECT position FROM consumer_positions").fetchall() == [(pending.after,)]
+
+
+@pytest.mark.parametrize("other_topic", [False, True])
+@pytest.mark.parametrize("fault", [restart_redis, flush_redis])
+def test_killed_worker_causes_no_alarm_after_retention(scene, fault, other_topic, caplog):
+    back_up_then_apply(scene, worker := scene.worker())
+    scene.outbox.write(type="noise")  # leaves no ledger row
+    trim(scene, worker)  # the worker never runs again, so its position stays behind
+    expire(scene, other_topic=other_topic)
+    for _ in range(2):  # the first round deletes the killed worker's checkpoint
+        scene.production.db.execute("UPDATE consumer_checkpoints SET updated_at = now() - interval '1 year'")
+        fault(scene)
+        resume(scene).close()
+        assert not gaps(scene)
+    assert not {action for action in actions(caplog) if action.startswith(("gap_", "database_"))}
+
+
+@pytest.mark.parametrize("other_topic", [False, True])
+@pytest.mark.parametrize("fault", [None, restart_redis, flush_redis])
+def test_restore_beyond_retention_is_reported_until_dismissed(scene, fault, other_topic):
+    backup = back_up_then_apply(scene, worker := scene.worker())
+    trim(scene, worker)
+    worker.close()
+    expire(scene, other_topic=other_topic)
+    scene.production.restore(backup)
+    if fault:
+        fault(scene)
+    resume(scene).close()
+    assert [gap.state for gap in gaps(scene)] == ["expired"]
+    dismiss(scene, "expired")
+    restart_redis(scene)
+    resume(scene)
+    assert not gaps(scene)
+
+
+def test_oversized_batch_label_does_not_stop_acknowledgements(scene):
+    scene.apply(worker := scene.worker(), 1)
+    scene.redis.xadd(scene.outbox.key(), {"batch": f"{'9' * 19}:a"})
+    scene.apply(worker, 1)
+    assert scene.redis.xpending(scene.outbox.key(), "ledger")["pending"] == 0
