@@ -29,8 +29,9 @@ from consumer.ledger.processed import InsertResult, ProcessedMessages, insert_ke
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.selection import FailedMessage, Selection
-from consumer.ledger.statements import Connection
+from consumer.ledger.statements import TABLES, Connection
 from consumer.ledger.versions import Entity, Versions
+from outbox.postgres.restores import RestoreGuard
 
 __all__ = [
     "KEY_BLOCKED",
@@ -74,5 +75,6 @@ class Ledger:
         self.dead_letters = DeadLetters(consumer, schema)
         self.retention = Retention(consumer, schema)
         self.gaps = Gaps(consumer, schema)
+        self.restores = RestoreGuard("consumer", schema, TABLES)
         self.partitions = LedgerPartitions(schema)
         self.cleanup = RowCleanup(consumer, self.partitions)

@@ -17,10 +17,11 @@ from dataclasses import dataclass
 
 from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
 
-#: Changes when PostgreSQL restarts or a pooler switches to another server or database.
+#: Changes when PostgreSQL restarts, a pooler switches to another server or database, or a restore recreates the table.
 _SERVER = """
     extract(epoch FROM pg_postmaster_start_time()) || ' '
     || (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+    || ' ' || '{consumer_checkpoints}'::regclass::oid
 """
 
 

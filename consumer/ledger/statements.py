@@ -28,7 +28,7 @@ Connection = psycopg.Connection[Any]
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
 _PLAIN_TEXT = re.compile(r"[\w *./-]*", re.ASCII)
-_TABLES = (
+TABLES = (
     "processed_messages",
     "entity_versions",
     "message_failures",
@@ -92,7 +92,7 @@ class ConsumerQueries:
 @lru_cache(maxsize=1024)
 def qualify(schema: str, statement: str) -> str:
     """Replace each ``{table}`` with its quoted, schema-qualified name. Cached, because it runs for every event."""
-    return sql.SQL(statement).format(**{name: sql.Identifier(schema, name) for name in _TABLES}).as_string(None)
+    return sql.SQL(statement).format(**{name: sql.Identifier(schema, name) for name in TABLES}).as_string(None)
 
 
 def with_lock_timeout(statement: str, columns: str = "work.*") -> str:

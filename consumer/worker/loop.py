@@ -166,7 +166,7 @@ class Worker:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
 
         Raises:
-            SchemaError: The tables are missing or at another revision.
+            SchemaError: The tables are missing at startup, or are at another revision.
             SettingsError: A lane count differs from the relay's, the engine uses autocommit, or a pooler is in
                 statement mode or shares prepared statements between clients; or the consumer's lifespan failed.
         """

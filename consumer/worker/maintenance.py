@@ -18,7 +18,6 @@ from consumer.worker.restores.gaps import GapTracker, register_new_topics
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
-from outbox.postgres import schema as schemas
 from outbox.text.formatting import one_line
 from outbox.transport import replay_stream, streams_of
 
@@ -48,7 +47,7 @@ class Maintenance:
     def maintain_partitions(self) -> None:
         """Check the tables, and create the next ledger partitions."""
         with self._new_connection() as raw:
-            self._check_ledger(raw)
+            self._create_partitions(raw)
         self._context.state.maintenance_due = time.monotonic() + INTERVAL_SECONDS
 
     def clean_streams(self) -> None:
@@ -60,6 +59,7 @@ class Maintenance:
 
     @contextlib.contextmanager
     def _new_connection(self) -> Iterator[Connection]:
+        """Yield a connection, after checking the pooler and the tables."""
         try:
             with poolers.refusing_statement_pooling(), self._engine.connect() as connection:
                 driver_connection(connection)
@@ -67,15 +67,16 @@ class Maintenance:
                 connection = connection.execution_options(isolation_level="AUTOCOMMIT")
                 raw = connection.connection.driver_connection
                 assert isinstance(raw, psycopg.Connection)
-                yield raw
+                if not self._pooling_checked:
+                    self._check_prepared(raw)
+                self._ledger.restores.check(raw)
+                with self._ledger.restores.translating_errors(raw):
+                    yield raw
         except (psycopg.OperationalError, sqlalchemy.exc.OperationalError, sqlalchemy.exc.TimeoutError) as error:
             raise DatabaseUnavailable(f"PostgreSQL: {brief(error)}") from error
 
-    def _check_ledger(self, raw: Connection) -> None:
+    def _create_partitions(self, raw: Connection) -> None:
         settings = self._settings
-        if not self._pooling_checked:
-            self._check_prepared(raw)
-        schemas.check_revision(raw, "consumer", settings.schema_name)
         try:
             self._ledger.partitions.create(raw, settings.ledger_partition_days, settings.ledger_partitions_ahead)
         except psycopg.errors.InsufficientPrivilege as error:

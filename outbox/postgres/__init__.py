@@ -6,6 +6,7 @@
 - `drivers`: Access to the caller's transaction.
 - `django_flush`: Cleanup of our tables between Django's tests.
 - `schema`: The migration runner and revision checks.
+- `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.
 - `partitioned_table`: Catalog queries and DDL for partitions.

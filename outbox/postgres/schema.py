@@ -236,15 +236,7 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
         SchemaError: The tables are missing or incompatible. The message gives the remedy.
         SettingsError: PostgreSQL is too old, or a pooler is in statement mode.
     """
-    connections.check_server(connection.info.server_version)
-    table = sql.Identifier(schema, f"{branch}_schema_version")
-    required = head(branch)
-    try:
-        with poolers.refusing_statement_pooling(), connection.transaction():
-            row = connection.execute(sql.SQL("SELECT version_num FROM {}").format(table)).fetchone()
-    except (psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):
-        row = None
-    found = row[0] if row else None
+    found, required = read_revision(connection, branch, schema), head(branch)
     if found is None:
         missing = missing_tables_error(branch, schema)
         # This runner creates both branches' version tables, so it knows the name. The consumer extension is in a higher
@@ -262,7 +254,19 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
             else "the schema is newer than this version supports: upgrade outbox-consumer"
         )
         raise SchemaError(f"schema {schema!r} is at revision {found}, this version needs {required}; {remedy}")
-    return str(found)
+    return found
+
+
+def read_revision(connection: psycopg.Connection[Any], branch: Branch, schema: str) -> str | None:
+    """Return the revision of the tables, or None if they are missing. Raises `SettingsError` like `check_revision`."""
+    connections.check_server(connection.info.server_version)
+    table = sql.Identifier(schema, f"{branch}_schema_version")
+    try:
+        with poolers.refusing_statement_pooling(), connection.transaction():
+            row = connection.execute(sql.SQL("SELECT version_num FROM {}").format(table)).fetchone()
+    except (psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):
+        return None
+    return str(row[0]) if row else None
 
 
 def missing_tables_error(branch: Branch, schema: str) -> SchemaError:

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 
 from outbox.errors import SettingsError
 from outbox.postgres import connections
-from outbox.postgres import schema as schemas
+from outbox.postgres.restores import RestoreGuard
 from outbox.retry import Stop
 from outbox.scheduler import Timer
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
+from outbox.store.statements import TABLES
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import Heartbeat
 from outbox.transport import Router, Transport, Wait
@@ -57,6 +58,7 @@ class RelayContext:
         )
         self.observe = guarded(observer)
         self.store = Store(settings.schema_name)
+        self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
         self.marker_check = Timer()
@@ -79,7 +81,11 @@ class RelayContext:
             self._process_id = os.getpid()
             if self._connection.prepare_threshold is not None:
                 self.store.windows.force_generic_plans(self._connection)
-            schemas.check_revision(self._connection, "outbox", self.settings.schema_name)
+            try:
+                self.restores.check(self._connection)
+            except BaseException:
+                self.disconnect()  # so that the next call checks again
+                raise
         return self._connection
 
     def disconnect(self) -> None:

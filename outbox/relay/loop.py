@@ -90,7 +90,7 @@ class Relay:
         """Publish until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
 
         Raises:
-            SchemaError: The tables are missing or at an incompatible revision.
+            SchemaError: The tables are missing at startup, or are at an incompatible revision.
             SettingsError: A topic's lane count has changed, a pooler is in statement mode, or Redis does not support
                 WAITAOF.
         """
@@ -154,14 +154,14 @@ class Relay:
         """Run one iteration: check the markers if due, then seal and publish new events.
 
         Raises:
-            psycopg.OperationalError: PostgreSQL is unavailable.
+            psycopg.OperationalError: PostgreSQL is unavailable, or the tables are being restored.
             TransportUnavailable: Redis is unavailable. For the subclass NotYetSafe, see OUTBOX_WAIT_REPLICAS.
             StaleRelay: This database is not the active publisher.
             SchemaError, SettingsError: See `run`.
         """
         counts = Counts()
         try:
-            with moves.fenced():
+            with self._context.restores.translating_errors(self._context.connect()), moves.fenced():
                 self._iterate(counts)
         except AlreadySealed:
             # Another relay is active, or the database has changed: reload in the next iteration.
@@ -231,6 +231,8 @@ class Relay:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
         self._lease.hold(connection, reloading=not self._loaded)
+        if not self._loaded or self._maintenance.partition_timer.is_due():  # these steps have no fence
+            self._context.restores.require_complete(connection)
         if self._maintenance.partition_timer.is_due():
             self._maintenance.create_partitions(connection)
         if self._loaded:
@@ -262,5 +264,7 @@ def _error_code(error: BaseException) -> str | None:
 def is_retryable(error: BaseException) -> bool:
     """Return whether `Relay.run` retries after this error."""
     if isinstance(error, psycopg.errors.IdleInTransactionSessionTimeout):  # process was frozen; rolled back
+        return True
+    if isinstance(error, psycopg.errors.DeadlockDetected):  # with a restore in a single transaction
         return True
     return is_database_unavailable(error) or (isinstance(error, OutboxError) and error.retryable)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from decimal import Decimal
 from typing import Any, Final, LiteralString
 
@@ -60,13 +60,15 @@ _LOCATE: Final = """
            -- An event whose transaction has not finished here: the only evidence if no batch was copied.
            OR NOT coalesce(
                pg_visible_in_snapshot((SELECT xid FROM {outbox} ORDER BY xid DESC LIMIT 1), pg_current_snapshot()),
-               true)
+               true),
+           '{outbox_batch}'::regclass::oid
 """
 
 # Plain SQL has no RAISE, and a function would need a new grant, so the error comes from a failing cast.
 _FENCE: Final = """(
     SELECT CASE
         WHEN extract(epoch FROM pg_postmaster_start_time()) = {server_started}
+         AND '{outbox_batch}'::regclass::oid = {table_oid}::oid
          AND (SELECT sealed_by::xid = xmin FROM {outbox_batch} ORDER BY seq DESC LIMIT 1) IS NOT FALSE
          AND NOT EXISTS (SELECT FROM {outbox_epoch} WHERE epoch > {epoch} AND adopted)
         THEN 'true' ELSE {changed} END
@@ -147,11 +149,13 @@ class Location:
             differs between physical copies.
         epoch: The newest epoch.
         moved: The outbox holds another cluster's transaction ids and must be adopted.
+        table_oid: The OID of ``outbox_batch``, which changes when a restore recreates the table.
     """
 
     server_started: Decimal
     epoch: int
     moved: bool
+    table_oid: int
 
 
 def locate(connection: psycopg.Connection[Any], schema: str) -> Location:
@@ -167,7 +171,7 @@ def fence(schema: str, location: Location) -> sql.Composed:
     That is the case on another server, after a restore in place, and after another relay's adoption. The condition
     raises instead of being false because an empty result would mean "no more events". See `fenced`.
     """
-    return _compose(_FENCE, schema, server_started=location.server_started, epoch=location.epoch, changed=_CHANGED)
+    return _compose(_FENCE, schema, **asdict(location), changed=_CHANGED)
 
 
 @contextmanager

@@ -19,6 +19,17 @@ Connection = psycopg.Connection[Any]
 Row = tuple[Any, ...]  #: `outbox.envelope.ROW`, then position and topic
 KEY, POSITION, TOPIC = ROW.index("key"), len(ROW), len(ROW) + 1
 
+TABLES: Final = (
+    "outbox",
+    "outbox_batch",
+    "outbox_stream",
+    "outbox_epoch",
+    "outbox_group",
+    "outbox_pause",
+    "outbox_lease",
+    "outbox_delayed",
+)
+
 _ROW: Final = (
     "event_id::text, type, key, version::text, content_type, "
     """to_char("time" AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), source, headers::text, position, topic"""
@@ -57,19 +68,7 @@ class Statements:
             "in_window": sql.SQL(_IN_WINDOW),
             "selected": sql.SQL(_SELECTED),
             "fence": sql.SQL("TRUE"),
-        } | {
-            name: sql.Identifier(schema, name)
-            for name in (
-                "outbox",
-                "outbox_batch",
-                "outbox_stream",
-                "outbox_epoch",
-                "outbox_group",
-                "outbox_pause",
-                "outbox_lease",
-                "outbox_delayed",
-            )
-        }
+        } | {name: sql.Identifier(schema, name) for name in TABLES}
 
         self._composed: dict[str, sql.SQL] = {}
 

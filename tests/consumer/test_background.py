@@ -224,12 +224,12 @@ def test_handler_that_outlasts_the_drain_is_rolled_back_and_released(
 def test_later_fatal_error_is_logged_fails_health_and_is_raised_on_exit(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(psycopg.errors.UndefinedTable), shop.services() as services:
-        shop.query("ALTER TABLE outbox_batch RENAME TO renamed")
+    with pytest.raises(psycopg.errors.UndefinedColumn), shop.services() as services:
+        shop.query("ALTER TABLE outbox_batch RENAME done TO renamed")
         shop.order()
         eventually(lambda: "background_failed" in actions(caplog))
         assert not services.is_healthy
-        assert isinstance(services.error, psycopg.errors.UndefinedTable)
+        assert isinstance(services.error, psycopg.errors.UndefinedColumn)
 
 
 @pytest.mark.long

@@ -173,6 +173,7 @@ class Checkpointer:
 
     def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> None:
         """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
+        self._gateway.query(self._gateway.ledger.restores.require_complete)
         # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
         positions = self._read_positions() if self._positions_timer.is_due() else {}
         found = self._read_checkpoints(store)
