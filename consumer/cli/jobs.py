@@ -131,16 +131,14 @@ def cancel(
     The cancellation is stored in the consumer's ledger, so it survives Redis data loss and republishing. Running jobs
     continue. There is no confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt and repeat.
 
-    A queue that no consumer has opened (`-` in `outbox queues`) has no ledger yet. First start and stop a consumer for
-    it that has no handlers.
+    If the queue has no consumer (`-` in `outbox queues`), pass the queue's name as CONSUMER.
 
     Exit code 0: cancelled; 1: failed or incomplete; 3: some jobs are running or already finished.
 
     Example: consumer jobs cancel mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --dry-run
     """
     with _open_admin(schema) as admin:
-        admin.check_consumer(consumer)
-        queues = admin.queues_of(consumer)
+        consumer, queues = admin.cancellation_target(consumer)
         found = admin.find_jobs(id, [consumer], queues, unseen=unseen)
         operations, incomplete, results = Operations(consumer, admin.schema), False, []
         for job in found:

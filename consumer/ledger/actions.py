@@ -33,6 +33,11 @@ _PRIORITY: LiteralString = """coalesce((
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
 
 
+def placeholder_consumer(topic: str) -> str:
+    """Return the name under which the ledger records the cancellations in a queue that has no consumer."""
+    return f"@{topic}"  # never a valid consumer name
+
+
 class OperatorActions(ConsumerQueries):
     """The steps of an operator's action on one consumer. The caller runs them in one transaction."""
 
@@ -147,3 +152,12 @@ class OperatorActions(ConsumerQueries):
         if self._run(connection, cancel_retry, {"consumer": self.consumer, "id": event_id, "leased": leased}).rowcount:
             return "waiting", True
         return self.outcomes(connection, [event_id], lock=False).get(event_id), False
+
+    def inherit_cancellations(self, connection: Connection, topics: Iterable[str]) -> None:
+        """Copy the cancellations that were made while these queues had no consumer. Uses the primary key."""
+        statement = """
+            INSERT INTO {processed_messages} (consumer, event_id, outcome)
+            SELECT %s, event_id, outcome FROM {processed_messages} WHERE consumer = ANY (%s) ORDER BY event_id
+            ON CONFLICT (consumer, event_id) DO NOTHING
+        """
+        self._run(connection, statement, (self.consumer, list(map(placeholder_consumer, topics))))

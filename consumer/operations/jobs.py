@@ -5,7 +5,8 @@ if the two differ.
 
 Cancellation first writes a ledger row, which prevents the job from running even if Redis loses data and the relay
 republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
-cancelling again also removes it.
+cancelling again also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that
+later opens the queue inherits it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Literal, Protocol
 import psycopg
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
+from consumer.ledger.actions import placeholder_consumer
 from consumer.ledger.session import read_committed, read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
@@ -77,8 +79,9 @@ def cancel(
     Raises:
         psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
-    transactional = True
-    if isinstance(transport, ListTransport):
+    # A consumer that has just opened the queue does not see the placeholder's row.
+    transactional = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
+    if transactional and isinstance(transport, ListTransport):
         with suppress(TransportError):  # the result then has no previous status
             transactional = transport.reports.is_transactional(operations.consumer)
             if not transactional and (state := transport.job(queue, job_id)) and state.status == "running":
@@ -154,6 +157,21 @@ class JobAdmin:
 
     def queues_of(self, consumer: str) -> list[str]:
         return sorted(queue for queue, consumers in self.owners.items() if consumer in consumers)
+
+    def cancellation_target(self, name: str) -> tuple[str, list[str]]:
+        """Return the ledger name and queues of a consumer, or of a queue that has none.
+
+        Raises:
+            SettingsError: The name is neither.
+        """
+        if name in self.owners and not self.queues_of(name):
+            if owners := self.owners[name]:
+                raise SettingsError(
+                    f"queue {name!r} has a consumer; pass its name instead: {', '.join(sorted(owners))}"
+                )
+            return placeholder_consumer(QUEUE_PREFIX + name), [name]
+        self.check_consumer(name)
+        return name, self.queues_of(name)
 
     def check_queue(self, name: str) -> None:
         self._check("queue", name, self.owners)

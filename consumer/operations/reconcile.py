@@ -20,6 +20,7 @@ from consumer.ledger import Connection, Ledger
 from consumer.ledger.lost_events import LostEvents
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
 from outbox.store import Recorded, Store
+from outbox.transport import topic_of
 
 #: IDs per outbox lookup.
 _LOOKUP_BATCH = 100_000
@@ -130,7 +131,8 @@ def reconcile(
     rest = unknown.numbered()
     while batch := list(islice(rest, _LOOKUP_BATCH)):
         known = store.events.existing_ids(outbox, [event_id for event_id, _ in batch])
-        retained_since = store.events.retained_since(outbox)
+        streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) in consumer.topics]
+        retained_since = store.events.retained_since(outbox, store.retention.expired_position(outbox, streams))
         retained_ms = _milliseconds(retained_since) if retained_since else 0
         for event_id, recorded_by in batch:
             if event_id in known:

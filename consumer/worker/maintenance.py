@@ -11,6 +11,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.ledger import Connection
+from consumer.ledger.actions import OperatorActions
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
@@ -112,6 +113,9 @@ class Maintenance:
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in lanes.items()}
         with self._new_connection() as raw:
             register_new_topics(self._context, raw)
+            if self._consumer.has_queues:
+                actions = OperatorActions(self._consumer.name, self._ledger.schema)
+                actions.inherit_cancellations(raw, self._consumer.topics)
             new = self._ledger.retention.register(raw, self._settings.ledger_retention_days * DAY_SECONDS, oldest)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)

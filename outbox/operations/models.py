@@ -63,6 +63,7 @@ class StreamStatus:
         paused: The pause reason last persisted by the relay: ``memory`` or ``length``.
         paused_seconds: Time since the pause began.
         error: The reason the stream is unusable or was not inspected.
+        oldest_seconds: For a queue without a consumer, the time since its oldest retained batch was sealed.
     """
 
     stream: str
@@ -76,6 +77,7 @@ class StreamStatus:
     paused_seconds: float | None
     error: str | None
     groups: list[GroupStatus]
+    oldest_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,7 @@ class Status:
         moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
         consumers: Each consumer's subscriptions and failures, sorted by name.
         unknown_topics: Topics that a consumer reads but on which nothing was ever recorded.
+        retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
     """
 
     relays: int | None
@@ -128,6 +131,7 @@ class Status:
     moved: bool = False
     consumers: list[ConsumerStatus] = field(default_factory=list)
     unknown_topics: list[str] = field(default_factory=list)
+    retention_seconds: int | None = None
 
     @property
     def unpublished(self) -> int:

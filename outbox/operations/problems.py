@@ -7,6 +7,7 @@ lost, and fails `outbox status --check`; anything else is a ``warning``. To add 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,7 +16,7 @@ from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations.models import GroupStatus, Overview
+from outbox.operations.models import GroupStatus, Overview, StreamStatus
 from outbox.store.moves import NOT_ADOPTED
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
@@ -323,7 +324,7 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
         )
         start = f"Start it or, if it is decommissioned, run: outbox drop-group {name}"
         if not name:
-            do = f"{_suggestion(backlog.stream, _subscribed_topics(found))}Start a consumer of this queue."
+            do = _suggestion(backlog.stream, _subscribed_topics(found)) + _unowned_remedy(backlog.stream)
             yield error("consumer-absent", f"no consumer is running: {what}", do)
         elif idle is None:
             yield error("consumer-absent", f"consumer {name} is not running: {what}", start)
@@ -357,18 +358,39 @@ def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    retention = found.status.retention_seconds or math.inf
     for stream in found.status.streams:
-        for group in stream.groups:
-            # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
-            if group.backfill_seconds is not None and group.backfill_seconds > thresholds.max_age_seconds:
-                yield warning(
-                    "cleanup-delayed",
-                    f"cleanup of {_source(stream.stream)} has waited {format_duration(group.backfill_seconds)} for "
-                    f"the backfill of consumer {group.name}",
-                    "Keep the consumer running until it finishes. To cancel the backfill, run `consumer gaps dismiss "
-                    f"{group.name} --stream {stream.stream} --pending`. If the consumer is decommissioned, run "
-                    f"`outbox drop-group {group.name}`.",
-                )
+        for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds):
+            yield warning("cleanup-delayed", f"cleanup of {_source(stream.stream)} waits for {cause}", do)
+
+
+def _cleanup_delays(stream: StreamStatus, retention: float, max_age: float) -> Iterator[tuple[str, str]]:
+    """Yield each reason that a stream's events outlast their retention, and its remedy."""
+    if (age := stream.unpublished_seconds or 0) > retention:
+        cause = f"unpublished events of stream {stream.stream}, oldest {format_duration(age)}"
+        yield cause, "Check that a relay is running, and that the stream is neither paused nor unusable."
+    if (age := stream.oldest_seconds or 0) > retention:
+        yield f"jobs without a consumer, oldest {format_duration(age)}", _unowned_remedy(stream.stream)
+    for group in stream.groups:
+        drop = f"If it is decommissioned, run `outbox drop-group {group.name}`."
+        # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
+        if (age := group.backfill_seconds or 0) > max_age:
+            yield (
+                f"the backfill of consumer {group.name}, pending for {format_duration(age)}",
+                f"To cancel the backfill, run `consumer gaps dismiss {group.name} --stream {stream.stream} --pending`. "
+                f"Otherwise keep the consumer running until it finishes. {drop}",
+            )
+        if (age := group.unacknowledged_seconds or 0) > retention:
+            cause = f"consumer {group.name} to acknowledge stream {stream.stream}, oldest {format_duration(age)}"
+            yield cause, f"Start the consumer, or let it catch up. {drop}"
+
+
+def _unowned_remedy(stream: str) -> str:
+    queue = queue_of(stream)
+    return (
+        f"Start a consumer of this queue, or remove its jobs with `consumer jobs list {queue}` and "
+        f"`consumer jobs cancel {queue} ID`."
+    )
 
 
 def _unknown_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -75,7 +75,7 @@ def collect_status(
     )
     consumers = with_timeout(lambda: stored_consumers(connection, consumer_schema))
     recorded = {topic_of(head.stream) for head in heads}
-    share, redis_error = None, None
+    share, retention, redis_error = None, None, None
     reports: Mapping[str, ConsumerStatus] = {}
     other_topics: Mapping[str, str | None] = {}  # published before the retained batches, or by another outbox
     markers: Mapping[str, Marker | TransportError | None] = {}
@@ -84,6 +84,8 @@ def collect_status(
         share = transport.memory_share()
         markers = check_marker_owners(transport, outbox, transport.markers([head.stream for head in heads]))
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
+        usable = [name for name, found in markers.items() if isinstance(found, Marker)]
+        retention = transport.info(usable[0]).keep_seconds if usable else None
         reports = transport.reports.read() if transport.reports else {}
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded)
@@ -134,6 +136,7 @@ def collect_status(
         location.moved,
         merged,
         sorted(unknown),
+        retention,
     ), stored
 
 
@@ -189,6 +192,12 @@ class _ObservedStream:
         after = self.published if self.published is not None else min(self.declared.values(), default=0)
         return self.head.stream, after, self.head.seq
 
+    @property
+    def unowned(self) -> _BatchRange | None:
+        """All batches of a queue that has jobs but no consumer."""
+        is_unowned = is_queue(self.head.stream) and self.state.length and not self.state.groups and not self.declared
+        return (self.head.stream, 0, self.head.seq) if is_unowned else None
+
     def unacknowledged(self, name: str) -> _BatchRange:
         """Return the range of batches that the group has not acknowledged, published or not."""
         return self.head.stream, self.declared.get(name, 0), self.head.seq
@@ -202,6 +211,8 @@ class _ObservedStream:
     def parts(self) -> Iterator[_BatchRange]:
         """Yield every batch range whose events must be counted."""
         yield self.unpublished
+        if self.unowned:
+            yield self.unowned
         for name in self.declared.keys() | {group.name for group in self.state.groups}:
             yield self.unacknowledged(name)
         for group in self.state.groups:
@@ -249,6 +260,7 @@ def _stream_status(
         pause.seconds if pause else None,
         str(observed.found) if isinstance(observed.found, TransportError) else None,
         groups,
+        shares[observed.unowned][1] if observed.unowned else None,
     )
 
 

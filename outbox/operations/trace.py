@@ -61,6 +61,8 @@ def trace(
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
         event, searched = _find(store, connection, event_id, search_seconds)
         with connections.response_timeout(connection, _DATABASE_SECONDS):
+            streams = [] if event else [head.stream for head in store.batches.heads(connection)]
+            expired = store.retention.expired_position(connection, streams)
             found = Trace(
                 event_id,
                 store.events.now(connection),
@@ -69,7 +71,7 @@ def trace(
                 delayed=store.delayed.find(connection, event_id),
                 searched=searched,
                 payload=store.events.payload(connection, event.position) if event and payload else None,
-                kept_since=store.events.retained_since(connection),
+                kept_since=store.events.retained_since(connection, expired),
                 dead=consumer_extension().dead_letters(connection, consumer_schema, event_id),
                 waiting=consumer_extension().waiting_events(connection, consumer_schema, event_id),
             )

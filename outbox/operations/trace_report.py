@@ -77,7 +77,7 @@ class Trace:
         event: The outbox row, or None if not found.
         payload: Set only on request.
         searched: False if the search timed out before covering the whole outbox.
-        kept_since: Recording time of the oldest retained event.
+        kept_since: The time before which retention may have removed events.
         sealed: Whether the event belongs to a batch.
         batch: That batch, unless retention has deleted it.
         relays: Number of connected relays. None behind a pooler, or if not queried.

@@ -180,7 +180,10 @@ class BackfillRange:
 
     def reply(self, **contents: Any) -> BackfillReply:
         """Return the reply for the page that was read."""
-        since = self._context.store.retention.oldest_event_time(self._connection) if self._expired else None
+        retention, since = self._context.store.retention, None
+        if self._expired:
+            expired = retention.expired_position(self._connection, [self.stream])
+            since = retention.oldest_event_time(self._connection, expired)
         return BackfillReply(
             self.request.id,
             self._position,

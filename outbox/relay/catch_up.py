@@ -124,7 +124,7 @@ class CatchUp:
                 repaired += len(rows)
                 self._backpressure.count(part)
                 if len(rows) != share.events:
-                    self._log_missing_rows(name, batch.seq, share.events - len(rows))
+                    self._log_missing_rows(connection, name, batch.seq, share.events - len(rows))
                 self._context.observe(Published(name, batch.seq, len(rows), True, time.monotonic() - started))
                 self._backpressure.check_length(connection, name)
                 if time.monotonic() >= until or stream.paused or self._context.stopping.is_set():
@@ -194,7 +194,10 @@ class CatchUp:
         else:
             self._context.transport.publish([Part(name, found, found, [])])  # all acknowledged: only reset the count
 
-    def _log_missing_rows(self, name: str, seq: int, rows: int) -> None:
+    def _log_missing_rows(self, connection: Connection, name: str, seq: int, rows: int) -> None:
+        [(_, age)] = self._context.store.batches.range_totals(connection, [(name, seq - 1, seq)]).values()
+        if age is None or age > self._context.settings.retention_seconds:
+            return  # another stream's backlog can retain a batch whose rows have expired
         _log.error(
             "batch %d of stream %s is missing %d sealed events; check for other clients that delete outbox rows",
             seq,

@@ -16,7 +16,7 @@ from outbox.relay.retention import purge_expired
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
-from outbox.store import Connection
+from outbox.store import Connection, Expiry
 from outbox.text.formatting import one_line
 
 _log = logging.getLogger("outbox.relay")
@@ -68,23 +68,13 @@ class OutboxMaintenance:
             self._apply_retention(awaiting_backfill)
 
     def _apply_retention(self, awaiting_backfill: set[str]) -> None:
-        """Apply `outbox.relay.retention` up to the batch that every stream has and every group has acknowledged."""
+        """Remove the expired events of each topic that are published, acknowledged and not needed for a backfill."""
         self.retention_timer.reset(_RETENTION_SECONDS)
-        connection = self._context.connect()
-        seq = min(
-            (0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()),
-            default=float("inf"),
-        )
-        if seq >= self._sealer.seq:
-            settled, before = self._sealer.window, self._sealer.seq
-        elif batch := self._context.store.batches.up_to(connection, int(seq)):
-            settled, before = batch.rest, batch.seq
-        else:
-            return
+        settled = {name: 0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()}
+        backlogs = {name: int(seq) for name, seq in settled.items() if seq < self._sealer.seq}
+        expiry = Expiry(self._sealer.window, self._context.settings.retention_seconds, backlogs)
         try:
-            dropped = purge_expired(
-                self._context.store, connection, settled, before, self._context.settings.retention_seconds
-            )
+            dropped = purge_expired(self._context.store, self._context.connect(), expiry, self._sealer.seq)
         except psycopg.errors.InsufficientPrivilege as error:
             self.retention_timer.reset(_DENIED_RETRY_SECONDS)
             _log.warning(
@@ -93,10 +83,11 @@ class OutboxMaintenance:
                 extra={"action": "retention_denied"},
             )
             return
+        if dropped.has_more:
+            self.retention_timer.trigger()
         if dropped.partitions or dropped.rows or dropped.batches:
-            self.retention_timer.trigger()  # there may be more
             _log.info(
-                "retention removed partitions (%s), %d rows of the default partition and %d batches",
+                "retention removed partitions (%s), %d rows of other partitions and %d batches",
                 ", ".join(dropped.partitions) or "none",
                 dropped.rows,
                 dropped.batches,

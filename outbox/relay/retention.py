@@ -1,10 +1,10 @@
-"""Drop expired outbox partitions and their sealed batches."""
+"""Remove expired outbox partitions, rows and batches."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from outbox.store import Connection, Store, Window
+from outbox.store import Connection, Expiry, Store
 
 #: Maximum rows or batches deleted per statement, to keep locks short.
 _LIMIT = 5000
@@ -16,28 +16,32 @@ class Dropped:
 
     Attributes:
         partitions: Names of the dropped partitions.
-        rows: Rows deleted from the default partition.
+        rows: Rows deleted from the default partition, and from partitions that a backlog retains.
         batches: Sealed batches deleted.
+        has_more: Another pass may find more.
     """
 
     partitions: list[str]
     rows: int
     batches: int
+    has_more: bool = False
 
 
-def purge_expired(store: Store, connection: Connection, settled: Window, before: int, keep_seconds: float) -> Dropped:
-    """Drop settled rows, and batches numbered below `before`, that are older than `keep_seconds`.
+def purge_expired(store: Store, connection: Connection, expiry: Expiry, newest: int) -> Dropped:
+    """Remove the rows that `expiry` describes, and the expired batches before every backlog and before `newest`.
 
-    Each call does a bounded amount of work; repeat until nothing is dropped. Concurrent calls are safe: each step
+    Each call does a bounded amount of work; repeat while `Dropped.has_more`. Concurrent calls are safe: each step
     determines the remaining work itself and releases its locks.
 
     Args:
         connection: Must be in autocommit mode.
-        settled: Every row visible in its `snap` (up to position `after` if it is open) has been published, and
-            acknowledged by all groups that need it.
     """
-    partitions = []
-    while name := store.retention.drop_partition(connection, settled, keep_seconds):
+    retention, partitions = store.retention, []
+    while name := retention.drop_partition(connection, expiry):
         partitions.append(name)
-    rows = store.retention.delete_from_default(connection, settled, keep_seconds, _LIMIT)
-    return Dropped(partitions, rows, store.retention.delete_batches(connection, before, keep_seconds, _LIMIT))
+    thinned = retention.thin_partition(connection, expiry, _LIMIT)
+    rows = retention.delete_from_default(connection, expiry, _LIMIT) + (thinned or 0)
+    batches = retention.delete_batches(
+        connection, min([newest, *expiry.backlogs.values()]), expiry.keep_seconds, _LIMIT
+    )
+    return Dropped(partitions, rows, batches, has_more=bool(partitions or rows or batches) or thinned is not None)

@@ -24,7 +24,7 @@ from outbox.store.groups import Group, GroupProgress, GroupQueries
 from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
 from outbox.store.pauses import PauseQueries, StoredPause
-from outbox.store.retention import PartitionQueries, RetentionQueries
+from outbox.store.retention import Expiry, PartitionQueries, RetentionQueries
 from outbox.store.server import (
     DatabaseFacts,
     OpenTransaction,
@@ -50,6 +50,7 @@ __all__ = [
     "Connection",
     "DatabaseFacts",
     "DelayedCopy",
+    "Expiry",
     "Group",
     "GroupProgress",
     "OpenTransaction",

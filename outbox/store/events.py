@@ -165,13 +165,20 @@ class EventQueries:
         query = "SELECT event_id FROM {outbox} WHERE event_id = ANY (%s) AND xid >= pg_snapshot_xmin(%s::pg_snapshot)"
         return {event_id for (event_id,) in connection.execute(self._sql(query), (list(ids), after), prepare=False)}
 
-    def retained_since(self, connection: Connection) -> datetime | None:
-        """Return the recording time of the event at the lowest position, or None if the outbox is empty.
+    def retained_since(self, connection: Connection, expired: int = -1) -> datetime | None:
+        """Return the time before which retention may have removed events, or None if the outbox is empty.
 
-        Retention may have dropped older events. Uses the primary key.
+        Uses the primary key.
+
+        Args:
+            expired: The result of `RetentionQueries.expired_position` for the streams of interest.
         """
-        query = self._sql("SELECT created_at FROM {outbox} ORDER BY position LIMIT 1")
-        row = connection.execute(query, binary=True).fetchone()
+        query = self._sql("""
+            SELECT coalesce((SELECT created_at FROM {outbox} WHERE position > %s ORDER BY position LIMIT 1),
+                            clock_timestamp())
+            FROM {outbox} LIMIT 1
+        """)
+        row = connection.execute(query, (expired,), binary=True).fetchone()
         return row[0] if row else None
 
     def positions(self, connection: Connection) -> tuple[int, int]:

@@ -2,11 +2,19 @@
 
 Invariants:
 
-* A row is removed only if it is both expired and settled (published, and acknowledged by every group).
-* Batches are deleted oldest first, so the remaining numbers have no gaps.
+* A row is removed only if it is expired and sealed, and its topic has no *backlog* that includes it. A stream's backlog
+  is its batches after the last settled one (published, and acknowledged by every group).
+* Batches are deleted oldest first, so the remaining numbers have no gaps. A backlog therefore retains the later batches
+  of all streams, but not their rows; see `RetentionQueries.expired_position`.
 """
 
 from __future__ import annotations
+
+import functools
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
 from psycopg import sql
 
@@ -16,6 +24,49 @@ from outbox.store.server import is_readable
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import Window
 
+#: Positions that one statement scans in a partition that a backlog retains.
+_SCANNED_POSITIONS: Final = 20_000
+
+#: The first and last batch of each backlog. Probes outbox_stream_pkey and outbox_batch_pkey.
+_BACKLOGS: Final = """
+    WITH backlog AS MATERIALIZED (
+        SELECT given.stream, split_part(given.stream, ':', 1) AS topic, first.prev, first.snap, first.after,
+               head.prev AS head_prev, head.snap AS head_snap, head.last
+        FROM unnest(%(streams)s::text[], %(settled)s::bigint[]) AS given (stream, settled)
+             CROSS JOIN LATERAL (SELECT min(seq), max(seq) FROM {outbox_stream} s
+                                 WHERE s.stream = given.stream AND s.seq > given.settled) AS seqs
+             JOIN {outbox_batch} first ON first.seq = seqs.min JOIN {outbox_batch} head ON head.seq = seqs.max
+    )
+"""
+#: Row `o`, of any topic, was sealed between the first and the last batch of backlog `b`.
+_IN_RANGE: Final = """
+    o.xid >= pg_snapshot_xmin(b.prev) AND o.xid < pg_snapshot_xmax(b.head_snap)
+    AND NOT pg_visible_in_snapshot(o.xid, b.prev)
+    AND (o.position > b.after OR NOT pg_visible_in_snapshot(o.xid, b.snap))
+    AND (pg_visible_in_snapshot(o.xid, b.head_prev)
+         OR o.position <= b.last AND pg_visible_in_snapshot(o.xid, b.head_snap))
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Expiry:
+    """The rows that retention may remove.
+
+    Attributes:
+        sealed: Rows are sealed if visible in its `snap`, up to position `after` if it is open.
+        keep_seconds: The age at which a row expires.
+        backlogs: The last settled batch of each stream that has later ones.
+    """
+
+    sealed: Window
+    keep_seconds: float
+    backlogs: Mapping[str, int] = field(default_factory=dict)
+
+    def parameters(self) -> dict[str, Any]:
+        window = {"snap": self.sealed.snap, "open": self.sealed.open, "after": self.sealed.after}
+        backlogs = {"streams": list(self.backlogs), "settled": list(self.backlogs.values())}
+        return window | backlogs | {"keep": self.keep_seconds}
+
 
 class RetentionQueries:
     """Removes expired rows and batches."""
@@ -23,9 +74,11 @@ class RetentionQueries:
     def __init__(self, statements: Statements, partitions: Partitions) -> None:
         self._sql = statements
         self._partitions = partitions
+        # By retained partition: the streams that retained it, and the position at which `thin_partition` continues.
+        self._thinned: dict[str, tuple[frozenset[str], int]] = {}
 
-    def oldest_event_time(self, connection: Connection) -> int:
-        """Return the recording time of the oldest retained event, or the current time if there is none.
+    def oldest_event_time(self, connection: Connection, after: int = -1) -> int:
+        """Return the recording time of the oldest retained event after a position, or the current time if none is.
 
         The result is in Unix seconds by the database clock, rounded down. Positions and timestamps are assigned
         together, so one primary key probe per partition finds the event.
@@ -33,59 +86,149 @@ class RetentionQueries:
         row = connection.execute(
             self._sql("""
             SELECT floor(extract(epoch FROM coalesce(
-                (SELECT created_at FROM {outbox} ORDER BY position LIMIT 1), clock_timestamp())))::bigint
-            """)
+                (SELECT created_at FROM {outbox} WHERE position > %s ORDER BY position LIMIT 1), clock_timestamp()
+            )))::bigint
+            """),
+            (after,),
         ).fetchone()
         assert row is not None
         return int(row[0])
 
-    def drop_partition(self, connection: Connection, settled: Window, keep_seconds: float) -> str | None:
-        """Drop the oldest managed partition that is full, settled and expired, and return its name.
+    def _last_expired_batch(self, connection: Connection, stream: str) -> int:
+        """Return the number of a stream's newest retained batch whose rows have expired, or 0 if there is none.
 
-        Rows are settled if visible in `settled.snap` (up to position `after` if the window is open). A partition
-        expires when its last row is older than `keep_seconds`. Costs two index probes per partition. See
-        `outbox.postgres.partitions.Partitions.drop_oldest`.
+        A topic's rows expire oldest first, which allows a binary search. Usually reads only the stream's first batch.
+        """
+        query = self._sql("""
+            SELECT s.seq, (SELECT max(seq) FROM {outbox_batch}), (
+                SELECT count(*) FROM {outbox} o
+                WHERE position > b.after AND position <= b.last AND o.topic = split_part(s.stream, ':', 1)
+                  AND NOT pg_visible_in_snapshot(xid, b.prev) AND pg_visible_in_snapshot(xid, b.snap)
+            ) >= (
+                SELECT sum(events) FROM {outbox_stream} WHERE seq = s.seq AND stream = ANY (ARRAY(
+                    SELECT split_part(s.stream, ':', 1) || ':' || generate_series(0, s.lanes - 1)) || s.stream)
+            )
+            FROM (SELECT * FROM {outbox_stream} WHERE stream = %s AND seq >= %s ORDER BY seq LIMIT 1) s
+                 JOIN {outbox_batch} b USING (seq)
+        """)
+
+        def next_is_complete(seq: int) -> bool:
+            found = connection.execute(query, (stream, seq)).fetchone()
+            return found is None or bool(found[2])
+
+        first, newest, is_complete = connection.execute(query, (stream, 0)).fetchone() or (0, 0, True)
+        if is_complete:
+            return 0
+        return int(first) + bisect_left(range(first + 1, newest + 1), True, key=next_is_complete)
+
+    def expired_position(self, connection: Connection, streams: Iterable[str]) -> int:
+        """Return the position up to which rows of these streams have expired before their batches, or -1.
+
+        Older rows that a backlog retains are no evidence that the outbox is complete since then.
+        """
+        numbers = [self._last_expired_batch(connection, stream) for stream in streams]
+        query = self._sql("SELECT coalesce(max(last), -1) FROM {outbox_batch} WHERE seq = ANY (%s::bigint[])")
+        [(position,)] = connection.execute(query, (numbers,)).fetchall()
+        return int(position)
+
+    def drop_partition(self, connection: Connection, expiry: Expiry) -> str | None:
+        """Drop the oldest managed partition that has expired and is outside every backlog, and return its name.
+
+        See `outbox.postgres.partitions.Partitions.drop_oldest`.
         """
         newest = _newest_position(self._sql, connection)
-        full = min(newest, settled.after + 1) if settled.open else newest
+
+        @functools.cache  # not repeated under the lock: a row that commits meanwhile is not sealed
+        def is_retained(found: Partition) -> bool:
+            return bool(self._retaining(connection, found, expiry))
+
+        return self._partitions.drop_oldest(
+            connection, lambda found: self._has_expired(connection, found, expiry, newest) and not is_retained(found)
+        )
+
+    def thin_partition(self, connection: Connection, expiry: Expiry, limit: int) -> int | None:
+        """Delete up to `limit` removable rows from the oldest expired partition that a backlog retains.
+
+        Each partition is scanned once, in steps, and again when the streams that retain it change.
+
+        Returns:
+            The number of rows deleted, or None if nothing is left to scan.
+        """
+        newest = _newest_position(self._sql, connection)
+        managed = [found for found in self._partitions.present(connection) if found.ours]
+        self._thinned = {found.name: self._thinned[found.name] for found in managed if found.name in self._thinned}
+        for found in managed if expiry.backlogs else ():
+            if not self._has_expired(connection, found, expiry, newest):
+                continue
+            streams = self._retaining(connection, found, expiry)
+            previous, low = self._thinned.get(found.name, (streams, found.low))
+            low = low if previous == streams else found.low
+            if streams and low < found.high:
+                high, table = low + _SCANNED_POSITIONS, sql.Identifier(found.schema, found.name)
+                relevant = replace(expiry, backlogs={stream: expiry.backlogs[stream] for stream in streams})
+                deleted, last = self._delete_rows(connection, table, relevant, range(low, high), limit)
+                self._thinned[found.name] = streams, last + 1 if deleted == limit else high
+                return deleted
+        return None
+
+    def delete_from_default(self, connection: Connection, expiry: Expiry, limit: int) -> int:
+        """Delete up to `limit` removable rows from the default partition, and return their number."""
+        default = self._partitions.default(connection)
+        return self._delete_rows(connection, default, expiry, range(-(2**63), 2**63 - 1), limit)[0] if default else 0
+
+    def _has_expired(self, connection: Connection, found: Partition, expiry: Expiry, newest: int) -> bool:
+        """Return whether a partition is full and sealed, and its last row has expired. Costs two index probes."""
+        if found.high > (min(newest, expiry.sealed.after + 1) if expiry.sealed.open else newest):
+            return False
+        # An empty partition was either thinned or is receiving uncommitted rows. The next row's age tells which.
         query = sql.SQL("""
             SELECT NOT EXISTS (
                 SELECT FROM {child} WHERE xid >= pg_snapshot_xmin(%(snap)s::pg_snapshot)
                 AND NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)
-            ) AND (SELECT created_at < clock_timestamp() - make_interval(secs => %(keep)s)
-                   FROM {child} ORDER BY position DESC LIMIT 1)
+            ) AND coalesce(
+                (SELECT created_at FROM {child} ORDER BY position DESC LIMIT 1),
+                (SELECT created_at FROM {outbox} WHERE position >= %(high)s ORDER BY position LIMIT 1)
+            ) < clock_timestamp() - make_interval(secs => %(keep)s)
             WHERE {fence}
-        """)
-        parameters = {"snap": settled.snap, "keep": keep_seconds}
+        """).format(child=sql.Identifier(found.schema, found.name), **self._sql.names)
+        row = connection.execute(query, expiry.parameters() | {"high": found.high}).fetchone()
+        return bool(row and row[0])
 
-        def is_settled(found: Partition) -> bool:
-            if found.high > full:
-                return False
-            child = sql.Identifier(found.schema, found.name)
-            row = connection.execute(query.format(child=child, **self._sql.names), parameters).fetchone()
-            return bool(row and row[0])  # NULL: the partition is empty and may still receive rows
+    def _retaining(self, connection: Connection, found: Partition, expiry: Expiry) -> frozenset[str]:
+        """Return the streams whose backlog spans rows of a partition.
 
-        return self._partitions.drop_oldest(connection, is_settled)
-
-    def delete_from_default(self, connection: Connection, settled: Window, keep_seconds: float, limit: int) -> int:
-        """Delete up to `limit` settled rows older than `keep_seconds` from the default partition.
-
-        See `drop_partition`. Scans the primary key and locks only the deleted rows.
+        Rows of any topic count, because that takes one probe of the xid index per backlog instead of a scan.
         """
-        default = self._partitions.default(connection)
-        if default is None:
-            return 0
-        deleted = connection.execute(
-            sql.SQL("""
-            DELETE FROM {default} WHERE {fence} AND position = ANY (ARRAY(
-                SELECT position FROM {default}
-                WHERE pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND (NOT %(open)s OR position <= %(after)s)
-                  AND created_at < clock_timestamp() - make_interval(secs => %(keep)s)
-                ORDER BY position LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-            """).format(default=default, **self._sql.names),
-            {"snap": settled.snap, "open": settled.open, "after": settled.after, "keep": keep_seconds, "limit": limit},
-        )
-        return deleted.rowcount
+        statement = "SELECT stream FROM backlog b, LATERAL (SELECT FROM {child} o WHERE {in_range} LIMIT 1) o"
+        child = sql.Identifier(found.schema, found.name)
+        query = sql.SQL(_BACKLOGS + statement).format(child=child, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
+        return frozenset(stream for (stream,) in connection.execute(query, expiry.parameters()))
+
+    def _delete_rows(
+        self, connection: Connection, table: sql.Identifier, expiry: Expiry, positions: range, limit: int
+    ) -> tuple[int, int]:
+        """Delete up to `limit` removable rows, and return their number and last position.
+
+        Scans the primary key and locks only the deleted rows.
+        """
+        statement = """
+            , deleted AS (
+                DELETE FROM {table} WHERE {fence} AND position = ANY (ARRAY(
+                    SELECT position FROM {table} o
+                    WHERE position >= %(low)s AND position < %(high)s
+                      AND pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND (NOT %(open)s OR position <= %(after)s)
+                      AND created_at < clock_timestamp() - make_interval(secs => %(keep)s)
+                      AND (topic NOT IN (SELECT topic FROM backlog)  -- hashed, unlike the subquery below
+                           OR NOT EXISTS (SELECT FROM backlog b WHERE b.topic = o.topic AND {in_range}))
+                    ORDER BY position LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+                RETURNING position
+            )
+            SELECT count(*), coalesce(max(position), 0) FROM deleted
+        """
+        query = sql.SQL(_BACKLOGS + statement).format(table=table, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
+        bounds = {"low": positions.start, "high": positions.stop, "limit": limit}
+        [(deleted, last)] = connection.execute(query, expiry.parameters() | bounds).fetchall()
+        return deleted, last
 
     def delete_batches(self, connection: Connection, before: int, keep_seconds: float, limit: int) -> int:
         """Delete up to `limit` of the oldest batches and their outbox_stream rows, leaving no gap.

@@ -252,6 +252,21 @@ def test_an_unpublished_job_is_cancelled_with_unseen(jobs: JobCommands, worker: 
     assert jobs.count("SELECT count(*) FROM public.message_failures") == 0
 
 
+def test_jobs_are_cancelled_by_the_name_of_a_queue_without_a_consumer(jobs: JobCommands) -> None:
+    ready, delayed, kept = jobs.job(), jobs.job(run_at=timedelta(days=1)), jobs.job()
+    assert "would be cancelled" in jobs.output("cancel", "mail", ready, "--dry-run")
+    assert len(jobs.listed()) == 3
+    assert [each["before"] for each in jobs.json("cancel", "mail", ready, delayed)] == ["ready", "delayed"]
+    assert jobs.listed() == [("ready", kept)]
+    assert jobs.queues()["mail"]["consumer"] is None
+    jobs.redis("DEL", *jobs.redis("KEYS", jobs.addresses["key_prefix"] + "{queue/mail}*"))
+    eventually(lambda: jobs.relay.run_once() is not None and jobs.lists.job("mail", uuid.UUID(kept)))
+    drain_queue(jobs, jobs.worker(mailer()))
+    outcomes = "SELECT event_id::text, outcome FROM public.processed_messages WHERE consumer = 'mailer'"
+    assert dict(jobs.db.execute(outcomes).fetchall()) == {ready: "cancelled", delayed: "cancelled", kept: "applied"}
+    assert "pass its name instead: mailer" in jobs.refused("cancel", "mail", kept)
+
+
 def test_a_consumer_without_handlers_allows_cancelling_in_an_unopened_queue(
     jobs: JobCommands,
 ) -> None:

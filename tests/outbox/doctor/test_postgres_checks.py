@@ -19,7 +19,7 @@ from outbox.extension import consumer_extension
 from outbox.operations import status
 from outbox.postgres import schema
 from outbox.postgres.roles import DELAYING, MAINTENANCE, PUBLISHING
-from outbox.store import BEGINNING, DatabaseFacts, Store, Window, database_facts
+from outbox.store import BEGINNING, DatabaseFacts, Expiry, Store, Window, database_facts
 from outbox.transport import ServerFacts
 from tests.support.outbox_findings import finding_for, redis_facts, single, with_code
 from tests.support.relay_harness import RelayHarness
@@ -99,7 +99,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         with harness.connect(autocommit=True) as connection:
             connection.execute(f"SET ROLE {role}")
             everything = Window(BEGINNING, harness.one("SELECT pg_current_snapshot()::text"), 0, False)
-            assert Store().retention.delete_from_default(connection, everything, 0, 10) == 1, (
+            assert Store().retention.delete_from_default(connection, Expiry(everything, 0), 10) == 1, (
                 "these privileges are enough"
             )
         for table in ("outbox", "outbox_default"):

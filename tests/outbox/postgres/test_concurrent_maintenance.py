@@ -14,7 +14,7 @@ from consumer.ledger import Ledger
 from outbox.postgres import connections
 from outbox.relay.retention import purge_expired
 from outbox.retry import Stop
-from outbox.store import Store
+from outbox.store import Expiry, Store
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually, fault_seconds, flush_statistics
 
@@ -98,7 +98,7 @@ def _clean(harness: RelayHarness, stop: Stop) -> None:
         while not stop.is_set():
             store.partitions.create(connection, 1000, 3)
             if newest := store.batches.newest(connection):
-                purge_expired(store, connection, newest.rest, newest.seq, 0)
+                purge_expired(store, connection, Expiry(newest.rest, 0), newest.seq)
             ledger.partitions.create(connection, 7, 4)
             ledger.retention.register(connection, 86_400, {"b": (int(time.time()), 0), "a": (None, 0)})
             before = ledger.retention.needed_since(connection, 0)

@@ -14,7 +14,7 @@ import pytest
 from outbox import record
 from outbox.postgres import connections
 from outbox.relay.retention import Dropped, purge_expired
-from outbox.store import BEGINNING, Batch, Store, Window
+from outbox.store import BEGINNING, Batch, Expiry, Store, Window
 from outbox.transport import ListTransport
 from tests.support.catalog import existing_partitions
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -101,7 +101,7 @@ def test_unacknowledged_events_are_retained(harness: RelayHarness) -> None:
     assert acknowledge(harness, 1500) == 1500
     relay(harness)
     relay(harness)
-    assert harness.one("SELECT min(position) FROM public.outbox") == 1000
+    assert harness.one("SELECT min(position) FROM public.outbox") == 1501
     assert harness.one("SELECT min(seq) FROM public.outbox_batch") <= 15
     acknowledge(harness)
     relay(harness)
@@ -189,7 +189,7 @@ def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_u
         relay(harness, partition_rows=1_000_000)
         age(harness)
         snap = harness.one("SELECT pg_current_snapshot()::text")
-        dropped = [purge_expired(Store(), harness.db, Window(snap, snap, 0, False), 1, OLD) for _ in range(4)]
+        dropped = [purge_expired(Store(), harness.db, Expiry(Window(snap, snap, 0, False), OLD), 1) for _ in range(4)]
         assert [some.rows for some in dropped] == [5000, 5000, 2000, 0]
         assert dropped[-1] == Dropped([], 0, 0)
 
@@ -207,13 +207,13 @@ def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_
 
         snap, before = harness.one("SELECT pg_current_snapshot()::text"), scans()
         for _ in range(3):
-            assert purge_expired(Store(), harness.db, Window(snap, snap, 0, False), 1, 0).rows == 5000
+            assert purge_expired(Store(), harness.db, Expiry(Window(snap, snap, 0, False), 0), 1).rows == 5000
         assert scans() == before
 
 
 @pytest.mark.long
 def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarness) -> None:
-    fill(harness, 3500)
+    fill(harness, 3500, old=False)
     relay(harness)
     age(harness)
     snap = harness.one("SELECT pg_current_snapshot()::text")
@@ -232,7 +232,7 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
             with connections.connect(harness.database_url, "test", autocommit=True) as connection:
                 while len(names) < 3 and not stop.wait(0.001):
                     names.extend(
-                        purge_expired(Store(), connection, Window(snap, snap, 0, False), 10**9, OLD).partitions
+                        purge_expired(Store(), connection, Expiry(Window(snap, snap, 0, False), OLD), 10**9).partitions
                     )
         except BaseException as error:
             failures.append(error)
@@ -281,7 +281,7 @@ def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
             try:
                 with connections.connect(database_url, "test", autocommit=True) as connection:
                     while not stop.wait(0.001):
-                        dropped.append(purge_expired(Store(), connection, settled, 1, OLD))
+                        dropped.append(purge_expired(Store(), connection, Expiry(settled, OLD), 1))
             except BaseException as error:
                 failures.append(error)
 

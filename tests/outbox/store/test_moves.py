@@ -18,7 +18,7 @@ from outbox.cli import app
 from outbox.embedded import PostgresServer
 from outbox.errors import AlreadySealed, StaleRelay
 from outbox.postgres import schema as schemas
-from outbox.store import BEGINNING, Batch, Group, Store, Window, moves
+from outbox.store import BEGINNING, Batch, Expiry, Group, Store, Window, moves
 from pytest_outbox import missing, new_database, started
 from tests.support import cached_cli
 from tests.support.bouncer import Bouncer
@@ -430,8 +430,8 @@ def test_stale_state_cannot_read_seal_acknowledge_or_delete(move: Move, change: 
         (store.batches.token, 100),
         (store.batches.of_stream, TOPIC, 100, 1),
         (store.groups.save, [Group(TOPIC, "ledger", last.seq)]),
-        (store.retention.drop_partition, last.rest, 0),
-        (store.retention.delete_from_default, last.rest, 0, 100),
+        (store.retention.drop_partition, Expiry(last.rest, 0)),
+        (store.retention.delete_from_default, Expiry(last.rest, 0), 100),
         (store.retention.delete_batches, last.seq, 0, 100),
     ]
     for method, *arguments in calls:
