@@ -71,7 +71,7 @@ class LostEventReporter:
             if tail.after != BEGINNING or not self._scan_timed_out:
                 with read_only_transaction(connection, _SCAN_TIMEOUT_SECONDS):
                     known = self._context.store.events.existing_ids(connection, published, tail.after)
-                lost = [str(event_id) for event_id in published if event_id not in known]
+                lost = [str(event_id) for event_id in dict.fromkeys(published) if event_id not in known]
                 self._list(connection, name, tail, known)
         except TransportUnavailable:
             raise

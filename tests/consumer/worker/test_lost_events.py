@@ -22,7 +22,7 @@ from outbox.store import Store
 from outbox.transport.stream.lost import LostEntries
 from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
-from tests.support.restore import expire_lease
+from tests.support.restore import expire_lease, records
 from tests.support.restores import Database, actions
 from tests.support.waiting import eventually
 
@@ -222,15 +222,16 @@ def test_event_whose_batch_alone_was_lost_is_applied(failover, caplog):
     assert "events_lost" not in actions(caplog)
 
 
-def test_replayed_event_is_not_lost(failover):
+def test_replayed_event_is_not_lost(failover, caplog):
     worker, first = begin(failover, Order.ANY)
     first += failover.publish(Order.ANY, 2) + failover.publish(Order.ANY, 3)
     failover.back_up()
-    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--yes").wait() == 0
     lost = failover.publish(Order.ANY, 4)
+    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--yes").wait() == 0
     failover.fail_over()
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
+    assert [each.ids for each in records(caplog, "events_lost")] == [lost]
 
 
 def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):
