@@ -63,8 +63,6 @@ class CatchUp:
                     raise found
                 continue
             current = found is not None and (found.seq, found.token) == (stream.seq, stream.token)
-            if found is None and 0 < stream.seq <= stream.needed:
-                current = True  # every group had acknowledged the lost entries
             behind = not current or (found is not None and found.epoch != self._epochs.current)
             stream.current = not behind and not stream.paused
             stream.marker = found if current or stream.paused else stream.marker
@@ -91,7 +89,8 @@ class CatchUp:
         stream.current = False  # prevents new batches from being published after a gap
         if after is None:
             after = self._resume_after(connection, name, found)
-        self._context.observe(StreamBehind(name, after))
+        if after < stream.seq:
+            self._context.observe(StreamBehind(name, after))
         while True:
             batches = self._context.store.batches.of_stream(connection, name, after, 32)
             if not batches:
@@ -136,8 +135,9 @@ class CatchUp:
         if found is not None and found.seq > stream.seq:  # another relay sealed and published meanwhile
             stream.seq, stream.token = found.seq, found.token
         newest = Marker(self._epochs.current, stream.seq, stream.token)
-        if found is not None and found != newest:  # nothing is left to publish, but the marker is outdated
-            (reply,) = self._context.transport.publish([Part(name, found, newest, [])])
+        # Nothing is left to publish, but the marker is outdated or lost. A new group takes its position from it.
+        if stream.seq and found != newest:
+            (reply,) = self._context.transport.publish([Part(name, found, newest, [], outbox=self._epochs.identity)])
             if reply != newest:
                 return
             found = newest

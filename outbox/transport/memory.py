@@ -184,7 +184,7 @@ class MemoryTransport:
                 stream.outbox = part.outbox
             if part.restart:
                 stream.absent = stream.added - len(stream.entries)
-                stream.since = stream.added + 1 if part.events else stream.since
+                stream.since = stream.added + 1 if part.events or not current else stream.since
                 stream.info = replace(stream.info, replayed=None)
             if part.append:
                 started, appends = stream.info.replayed or (next(self._replay_ids), 0)

@@ -9,7 +9,8 @@
 --            keep      outbox retention in seconds, which consumers compare with their ledger retention
 --            stays     retention in seconds of entries that every group has acknowledged
 --            oldest    Unix time; no event recorded earlier can be redelivered (see leave in protocol.py)
---            since     ID of the first entry after the marker's last restart; batch numbers ascend from there
+--            since     ID of the first entry after the marker's last restart, or `last` if a new marker came without
+--                      entries; batch numbers ascend from there
 --            absent    entries-added minus length at that restart, plus entries trimmed by inspect.lua since
 --            replayed  time:count of appends since that restart (time of the first, in Unix microseconds);
 --                      lets a replay detect that its entries were lost

@@ -49,6 +49,6 @@ if first then call('HSET', KEYS[2], 'lanes', ARGV[3], 'keep', ARGV[5]) end
 if ARGV[7] ~= '' and not owned then call('HSET', KEYS[2], 'outbox', ARGV[7]) end
 if ARGV[6] == 'restart' then
   call('HSET', KEYS[2], 'absent', string.format('%d', added - length))
-  if first then call('HSET', KEYS[2], 'since', first) end
+  if first or current == '' then call('HSET', KEYS[2], 'since', first or last) end
 end
 return finish()

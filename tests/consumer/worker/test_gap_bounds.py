@@ -8,7 +8,7 @@ from consumer import Consumer
 from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.worker.restores import gaps as gap_tracking
 from outbox.relay.retention import purge_expired
-from outbox.store import Store
+from outbox.store import Expiry, Store
 from tests.support.backfill import handlers
 from tests.support.relay_harness import TOPIC, drain
 from tests.support.restore import expire_lease
@@ -89,7 +89,7 @@ def expire(scene, *, other_topic):
         scene.outbox.write(topic="other")
         drain(scene.relay)
     newest = Store().batches.newest(scene.outbox.db)
-    while purge_expired(Store(), scene.outbox.db, newest.rest, newest.seq, 0).batches:
+    while purge_expired(Store(), scene.outbox.db, Expiry(newest.rest, 0), newest.seq).batches:
         pass
     scene.outbox.db.execute("DELETE FROM outbox")  # retention keeps a partition until it is full
     start_relay(scene)
@@ -219,3 +219,18 @@ def test_oversized_batch_label_does_not_stop_acknowledgements(scene):
     scene.redis.xadd(scene.outbox.key(), {"batch": f"{'9' * 19}:a"})
     scene.apply(worker, 1)
     assert scene.redis.xpending(scene.outbox.key(), "ledger")["pending"] == 0
+
+
+def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(scene):
+    workers, _ = start_late(scene)
+    dismiss(scene, "skipped")
+    flush_redis(scene)
+    start_relay(scene)
+    drain(scene.relay)
+    workers.append(scene.worker(scene.database(), handlers("third")))
+    run_until(scene, workers, lambda: scene.outbox.one("SELECT count(*) FROM outbox_group") == 3)
+    start_relay(scene)
+    drain(scene.relay)
+    scene.publish(1)
+    trim(scene, *workers)
+    assert scene.production.effects() == sorted(scene.ids)

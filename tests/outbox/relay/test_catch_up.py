@@ -243,6 +243,24 @@ def test_lost_but_acknowledged_stream_is_not_behind(harness: RelayHarness) -> No
     assert not [m for m in seen if isinstance(m, StreamBehind)]
 
 
+@pytest.mark.parametrize("recreated", [False, True])
+def test_progress_is_known_after_an_acknowledged_stream_was_lost(harness: RelayHarness, recreated: bool) -> None:
+    relay, group = eager_relay(harness), ManualGroup(harness)
+    harness.write(5)
+    relay()
+    group.take()
+    relay()
+    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
+    if recreated:
+        ManualGroup(harness)
+    relay()
+    ManualGroup(harness, "late")
+    harness.write()
+    assert relay() == Counts(sealed=1, published=1)
+    state = harness.transport().inspect(TOPIC)
+    assert (state.missing, {group.acked for group in state.groups}) == (0, {1})
+
+
 def test_stream_recreated_by_a_consumer_is_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
