@@ -302,6 +302,7 @@ def downgrade(harness: RelayHarness) -> None:
         DROP TABLE public.outbox_lease, public.outbox_delayed;
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
+        ALTER TABLE public.outbox_group DROP COLUMN backfill_since;
         UPDATE public.outbox_schema_version SET version_num = 'outbox_0006'
     """)
 
