@@ -49,15 +49,21 @@ TESTS = {
         "tests/outbox/transport/contract",
     ],
 }
-#: SQL and Lua that the tests above do not reach. They run with the oldest versions; CI covers the newest.
+#: The rest of the product's SQL and Lua, slow tests included. They run with the oldest versions; CI covers the newest.
 FEATURE_TESTS = (
+    "tests/consumer/cli",
     "tests/consumer/ledger",
-    "tests/consumer/processing/test_on_dead.py",
-    "tests/consumer/worker/concurrent",
-    "tests/consumer/worker/key_order",
-    "tests/consumer/worker/test_backfill.py",
-    "tests/consumer/worker/test_pause.py",
-    "tests/outbox/relay/test_delayed_jobs.py",
+    "tests/consumer/operations",
+    "tests/consumer/processing",
+    "tests/consumer/test_idempotency.py",
+    "tests/consumer/worker",
+    "tests/migrations",
+    "tests/outbox/doctor",
+    "tests/outbox/operations",
+    "tests/outbox/postgres",
+    "tests/outbox/relay",
+    "tests/outbox/transport/test_acl.py",
+    "tests/outbox/writer",
 )
 #: A soak test that injects each selected fault once.
 SOAK = """
@@ -253,16 +259,17 @@ def run_cell(cell: Cell) -> dict[str, int]:
     with ExitStack() as stack:
         database = stack.enter_context(PostgresServer(binaries=binaries, settings={"fsync": "off"}))
         environment = {"DATABASE_URL": database.url, "PYTHONPATH": path}
+        environment |= {"MATRIX_POSTGRES": str(binaries), "MATRIX_REDIS": str(program)}
         environment["REDIS_URL"] = stack.enter_context(ValkeyServer(program=program)).url + cell.url
         if cell.refused:
             return refusals(cell, log, environment)
         selection = {
-            "single": [],
+            "single": ["-m", "not extended"] if cell.more_tests else [],
             "sentinel": ["-m", "", "-k", cell.redis],
             "cluster": ["-m", "", "-k", f"{cell.redis} and cluster"],
         }
         tests = [*TESTS[cell.kind], *cell.more_tests, *selection[cell.kind]]
-        code = run([interpreter, "-m", "pytest", "-q", "--tb=short", *tests], log, **environment)
+        code = run([interpreter, "-m", "pytest", "-q", "--tb=short", "--durations=10", *tests], log, **environment)
     summary = re.findall(r"^.* in [\d.]+s.*$", log.read_text(errors="replace"), re.MULTILINE)
     output = {
         what: int(number) for number, what in re.findall(r"(\d+) (passed|failed|error)", summary[-1] if summary else "")
@@ -368,6 +375,7 @@ def main() -> int:
     stopped = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: stopped.set())  # the children also receive the signal
     print(f"{'':28}passed  failed  seconds", flush=True)
+    chosen.sort(key=lambda cell: not cell.more_tests)  # the longest cell first, so that the others overlap it
     with ThreadPoolExecutor(CONCURRENCY) as pool:
         for done in as_completed([pool.submit(one, cell) for cell in chosen]):
             cell, found = done.result()

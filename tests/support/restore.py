@@ -12,10 +12,12 @@ import pytest
 from outbox.embedded import postgres_servers
 from outbox.relay import Relay
 from tests.support.relay_harness import RelayHarness, drain
+from tests.support.versions import MATRIX_POSTGRES
 from tests.support.waiting import eventually
 
+_INSTALLED = {"matrix": MATRIX_POSTGRES} if MATRIX_POSTGRES else postgres_servers()
 #: PostgreSQL installations that include pg_basebackup.
-BINARIES = {name: path for name, path in postgres_servers().items() if os.access(path / "pg_basebackup", os.X_OK)}
+BINARIES = {name: path for name, path in _INSTALLED.items() if os.access(path / "pg_basebackup", os.X_OK)}
 #: Runs a test on every installed PostgreSQL version, on older ones as a long test. Other tests use the newest.
 every_version = pytest.mark.parametrize(
     "binaries",

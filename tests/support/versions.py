@@ -1,7 +1,9 @@
-"""Parameters that repeat a test on each installed Redis and Valkey version."""
+"""The server versions that tests run on."""
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +12,10 @@ from outbox.embedded import redis_servers
 
 #: The server that tests use unless they name another.
 DEFAULT_SERVER = "valkey9"
+#: Set by `make matrix`: the PostgreSQL directory and the Redis program for the servers that tests start themselves.
+MATRIX_POSTGRES, MATRIX_REDIS = (
+    Path(os.environ[name]) if name in os.environ else None for name in ("MATRIX_POSTGRES", "MATRIX_REDIS")
+)
 
 
 def each_server(others: pytest.MarkDecorator) -> list[Any]:
