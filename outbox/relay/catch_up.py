@@ -132,7 +132,8 @@ class CatchUp:
                     counts.repaired += repaired
                     return
         counts.repaired += repaired
-        if found is not None and found.seq > stream.seq:  # another relay sealed and published meanwhile
+        # Another relay may have sealed and published meanwhile. An unknown batch was lost, and its marker is replaced.
+        if found is not None and found.seq > stream.seq and self._epochs.is_known(connection, name, found):
             stream.seq, stream.token = found.seq, found.token
         newest = Marker(self._epochs.current, stream.seq, stream.token)
         # Nothing is left to publish, but the marker is outdated or lost. A new group takes its position from it.

@@ -89,6 +89,32 @@ def test_a_standby_that_was_behind_is_promoted(failover: FailoverSetup, caplog: 
 
 
 @pytest.mark.long
+def test_a_failover_with_nothing_to_republish_opens_one_epoch(
+    failover: FailoverSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    old, consumer = failover.old, failover.consumer
+    relay = failover.relay(trim_seconds=0.01)
+    kept = old.write(2)
+    drain(relay)
+    assert consumer.consume() == once(kept)
+    eventually(lambda: drain(relay) and old.one("SELECT max(acked) FROM public.outbox_group") == 1)
+    standby = failover.standby()
+    hold_back(failover.primary, standby)
+    old.write(7)
+    drain(relay)
+    failover.primary.kill()
+    promote(standby)
+    new = failover.redirect(standby)
+    drained(relay)
+    drained(failover.relay())
+    assert new.one("SELECT max(epoch) FROM public.outbox_epoch") == 2
+    assert len(records(caplog, "events_lost")) == 1
+    after = new.write(2)
+    drained(relay)
+    assert consumer.consume() == once(kept, after)
+
+
+@pytest.mark.long
 def test_a_failover_under_load(failover: FailoverSetup) -> None:
     """Four writers and two relays run while replication stops and one relay is killed."""
     old, consumer, stop = failover.old, failover.consumer, threading.Event()
