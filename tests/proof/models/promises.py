@@ -1,8 +1,8 @@
 """The reference model: an in-memory specification of the guarantees.
 
 `make models` applies the same random operations to this model and to real servers under faults, and compares them.
-`Outbox` specifies stream contents, `Effects` handler effects, and `Restores` the effects in a database that is
-restored, copied or moved. Each `check_*` method states guarantees.
+`Outbox` specifies stream contents and `Effects` handler effects. `restore_promises` covers databases that are restored,
+copied or moved. Each `check_*` method states guarantees.
 """
 
 from __future__ import annotations
@@ -197,55 +197,6 @@ class Effects:
                 assert len(versions) == steps, f"{kind} of {key}: expected {steps} versions, applied {versions}"
             else:
                 assert sorted(versions) == received, f"{kind} of {key}: delivered {received}, applied {versions}"
-
-
-class Restores:
-    """Committed events and jobs, and the effects that they permit in a consumer's own database.
-
-    Attributes:
-        settled_jobs: Jobs that were finished when the system was last idle, so the relay has stored that.
-    """
-
-    def __init__(self) -> None:
-        self.events: set[str] = set()
-        self.jobs: set[str] = set()
-        self.settled_jobs: set[str] = set()
-        self._started_jobs: set[str] = set()
-        self._repeatable_jobs: set[str] = set()
-        self._repeated_jobs: list[str] = []
-
-    def commit(self, events: Collection[str], job: str) -> None:
-        self.events.update(events)
-        self.jobs.add(job)
-
-    def run_job(self, job: str) -> None:
-        """Record an effect outside the database."""
-        if job in self._started_jobs - self._repeatable_jobs:
-            self._repeated_jobs.append(job)
-        self._started_jobs.add(job)
-
-    def lose_acknowledgements(self) -> None:
-        """Redis lost data. If the ledger is also restored, nothing shows that a job which is not settled has run."""
-        self._repeatable_jobs = self.jobs - self.settled_jobs
-
-    # --- guarantees
-
-    def check_effects(self, effects: Counter[str]) -> None:
-        """Check the invariants that hold during any fault."""
-        unexpected = effects.keys() - self.events - self.jobs
-        assert not unexpected, f"effects of events that production has not committed: {unexpected}"
-        twice = [event for event, times in effects.items() if times > 1]
-        assert not twice, f"applied twice: {twice}"
-        assert not self._repeated_jobs, f"completed jobs ran again: {self._repeated_jobs}"
-
-    def check_complete(self, effects: Counter[str], dead_letters: Sequence[str]) -> None:
-        """Once the system is idle, every event is applied, and every job is either applied or reported once."""
-        self.check_effects(effects)
-        assert not self.events - effects.keys(), f"events lost: {self.events - effects.keys()}"
-        unapplied = self.jobs - effects.keys()
-        assert sorted(dead_letters) == sorted(unapplied), f"jobs without effect: {unapplied}; reported: {dead_letters}"
-        assert self.jobs == self._started_jobs, f"jobs that never ran: {self.jobs - self._started_jobs}"
-        self.settled_jobs, self._repeatable_jobs = set(self.jobs), set()
 
 
 def _versions(events: Sequence[Delivery]) -> dict[tuple[str, str], list[int]]:

@@ -56,17 +56,17 @@ class Sandbox:
         self,
         postgres: PostgresServer,
         bouncer: Bouncer | None,
-        redis_url: str,
+        valkey: ValkeyServer,
         template: str,
         prepare: Callable[[str], object],
     ) -> None:
-        self.postgres, self._bouncer = postgres, bouncer
+        self.postgres, self._bouncer, self._valkey = postgres, bouncer, valkey
         self._admin = psycopg.connect(postgres.url, autocommit=True)
         self._name = f"model_{secrets.token_hex(6)}"
         self._databases: set[str] = set()
         self.has_pooler = bouncer is not None
-        self.redis_url = redis_url
-        self.redis: Any = redis.Redis.from_url(redis_url)
+        self.redis_url = valkey.url
+        self.redis: Any = redis.Redis.from_url(valkey.url)
         self._create("template", template)
         prepare(self.url("template"))
 
@@ -138,9 +138,15 @@ class Sandbox:
         for key, value in saved.items():
             self.redis.restore(key, 0, value)
 
+    def restart_redis(self) -> None:
+        """Restart Redis with all its data."""
+        self.redis.save()
+        self._valkey.restart()
+        self.redis.connection_pool.disconnect()
+
 
 @contextmanager
-def own_servers() -> Iterator[tuple[PostgresServer, Bouncer | None, str, str]]:
+def own_servers() -> Iterator[tuple[PostgresServer, Bouncer | None, ValkeyServer, str]]:
     """Start servers and yield the leading arguments of `Sandbox`."""
     with started(PostgresServer, settings=LAZY_WAL) as postgres, started(ValkeyServer) as valkey, ExitStack() as stack:
         bouncer = None
@@ -153,4 +159,4 @@ def own_servers() -> Iterator[tuple[PostgresServer, Bouncer | None, str, str]]:
             connection.execute(f"CREATE DATABASE {name}")
         for side in ("outbox", "consumer"):
             schemas.upgrade(_with_database(postgres.url, name), side)
-        yield postgres, bouncer, valkey.url, name
+        yield postgres, bouncer, valkey, name

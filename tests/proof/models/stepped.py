@@ -175,18 +175,25 @@ class SteppedRelay(Stepped):
 
 
 class SteppedWorker(Stepped):
-    """A worker that can be suspended in a handler, before the barrier, and before or after the acknowledgement."""
+    """A worker that can be suspended in a handler, before the barrier, and before or after the acknowledgement.
+
+    Args:
+        renews: Run the renewal threads, which continue while the worker is suspended.
+    """
 
     POINTS = ("in a handler", "before barrier", "before ack", "after ack")
 
-    def __init__(self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer]) -> None:
+    def __init__(
+        self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer], *, renews: bool = False
+    ) -> None:
         super().__init__()
         self._transport = Router.from_url(settings.redis_url.get_secret_value(), block_seconds=settings.block_seconds)
         _suspend_around(self._transport, "ack", self.reach)
         read = self._transport.read
         _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
         self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
-        _replace(self._worker._renewal, "start", lambda: None)  # no background threads
+        if not renews:
+            _replace(self._worker._renewal, "start", lambda: None)
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
@@ -198,6 +205,14 @@ class SteppedWorker(Stepped):
 
         _replace(processor._transactions, "barrier", stops_before_barrier)
 
+    def shut_down(self) -> None:
+        """Finish any suspended iteration, and stop gracefully."""
+        if self.stopped:
+            self.resume()
+        self._worker.stop()
+        self._worker.run()
+        self.kill()
+
     def _run_once(self) -> Any:
         return self._worker.run_once()
 
@@ -207,6 +222,7 @@ class SteppedWorker(Stepped):
         self._worker._failed(error)
 
     def _disconnect(self) -> None:
+        self._worker._renewal.close()
         self._worker._engine.dispose()
         self._transport.close()
 

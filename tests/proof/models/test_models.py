@@ -76,6 +76,31 @@ def test_restores_copies_and_moves_lose_nothing(with_sandbox: Callable[[Machine]
         state.teardown()
 
 
+#: Situations in which recovery itself could do harm. Each is followed by `drain_and_check`.
+RECOVERIES: dict[str, list[tuple[Any, ...]]] = {
+    "unread version is lost": [("outbox_fails_over", 1, False, True), ("record", 2), ("record", 1)],
+    "applied version is lost": [("outbox_fails_over", 2, True, True), ("record", 2), ("record", 1)],
+    "server freezes during a handler": [("server_freezes_during_handler",)],
+    "dismissal precedes a rewrite": [("late_consumer_starts", True), ("outbox_is_rewritten",), ("deliver", 2)],
+    "late start precedes a move": [("late_consumer_starts", False), ("database_is_moved", ""), ("deliver", 2)],
+    "retention passes during a backfill": [("retention_passes_during_backfill",)],
+    "consumer is shut down for long": [("consumer_scales_to_zero", True, True)],
+    "consumer is killed and absent for long": [("consumer_scales_to_zero", False, True)],
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("situation", RECOVERIES)
+def test_recovery_does_no_harm(situation: str, with_sandbox: Callable[[Machine], Machine]) -> None:
+    state = with_sandbox(RestoreMachine)()
+    try:
+        for name, *arguments in RECOVERIES[situation]:
+            getattr(state, name)(*arguments)
+            state.system_matches_model()
+    finally:
+        state.teardown()
+
+
 @pytest.mark.extended
 def test_model_detects_a_skipped_checkpoint_check(with_sandbox: Callable[[Machine], Machine]) -> None:
     with sabotage.patches:
