@@ -242,9 +242,6 @@ def check_publishing(
 
 
 def _unread(router: Router, streams: Sequence[str]) -> set[str]:
-    """Return the topics that have no consumer group on any of these streams."""
-    groups: dict[str, int] = {}
-    for stream, state in router.look(streams).items():
-        if isinstance(state, StreamState):
-            groups[topic_of(stream)] = groups.get(topic_of(stream), 0) + len(state.groups)
-    return {topic for topic, number in groups.items() if not number}
+    """Return the topics that have entries but no consumer group on any of these streams."""
+    states = [(topic_of(name), state) for name, state in router.look(streams).items() if isinstance(state, StreamState)]
+    return {topic for topic, state in states if state.length} - {topic for topic, state in states if state.groups}

@@ -12,6 +12,7 @@ import pytest
 from consumer.cli import app
 from consumer.operations.reconcile import reconcile
 from outbox import operations
+from outbox.doctor.relay import examine
 from outbox.operations.problems import problems
 from outbox.store import Store
 from tests.support import cached_cli
@@ -80,6 +81,10 @@ def partitioned(site: Site) -> Site:
     return site
 
 
+def is_unread(site: Site) -> bool:
+    return any(each.code == "topic-unread" and QUEUE in each.what for each in examine(site.settings()))
+
+
 def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(partitioned: Site) -> None:
     site = partitioned
     site.add(QUEUE), site.add(TOPIC, each=2999)
@@ -89,7 +94,9 @@ def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(parti
     assert site.partitions()[:2] == ["outbox_0_1000", "outbox_3000_4000"]
     [problem] = site.problems()
     assert "queue mial waits for jobs without a consumer" in problem
+    assert is_unread(site)
     assert cached_cli.invoke(app, ["jobs", "cancel", "mial", *site.outbox(QUEUE)]).exit_code == 0
+    assert not is_unread(site)
     assert site.expire() == {TOPIC: 1}
     assert site.one("SELECT count(*) FROM public.outbox_batch") == 1
     assert site.problems() == site.problems("consumer-absent") == []
