@@ -6,7 +6,7 @@
 * `groups`, `pauses`: consumer group progress and paused streams.
 * `delayed`: copies of long-delayed jobs.
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
-* `retention`: creating partitions and removing expired rows.
+* `partitions`, `retention`: creating partitions and removing expired rows.
 * `events`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.
@@ -23,8 +23,9 @@ from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, 
 from outbox.store.groups import Group, GroupProgress, GroupQueries
 from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
+from outbox.store.partitions import PartitionQueries
 from outbox.store.pauses import PauseQueries, StoredPause
-from outbox.store.retention import Expiry, PartitionQueries, RetentionQueries
+from outbox.store.retention import Expiry, RetentionQueries
 from outbox.store.server import (
     DatabaseFacts,
     OpenTransaction,

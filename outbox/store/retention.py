@@ -1,4 +1,4 @@
-"""Create outbox partitions, and remove expired rows and batches.
+"""Remove expired rows and batches.
 
 Invariants:
 
@@ -19,8 +19,8 @@ from typing import Any, Final
 from psycopg import sql
 
 from outbox.postgres.partitioned_table import Partition
-from outbox.postgres.partitions import Partitions, covered_until
-from outbox.store.server import is_readable
+from outbox.postgres.partitions import Partitions
+from outbox.store.partitions import newest_position
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import Window
 
@@ -136,7 +136,7 @@ class RetentionQueries:
 
         See `outbox.postgres.partitions.Partitions.drop_oldest`.
         """
-        newest = _newest_position(self._sql, connection)
+        newest = newest_position(self._sql, connection)
 
         @functools.cache  # not repeated under the lock: a row that commits meanwhile is not sealed
         def is_retained(found: Partition) -> bool:
@@ -154,7 +154,7 @@ class RetentionQueries:
         Returns:
             The number of rows deleted, or None if nothing is left to scan.
         """
-        newest = _newest_position(self._sql, connection)
+        newest = newest_position(self._sql, connection)
         managed = [found for found in self._partitions.present(connection) if found.ours]
         self._thinned = {found.name: self._thinned[found.name] for found in managed if found.name in self._thinned}
         for found in managed if expiry.backlogs else ():
@@ -257,50 +257,3 @@ class RetentionQueries:
             if row[0]:
                 connection.execute(self._sql("DELETE FROM {outbox_stream} WHERE seq <= %s"), (row[1],))
         return int(row[0])
-
-
-class PartitionQueries:
-    """Creates and inspects the outbox's partitions."""
-
-    def __init__(self, statements: Statements, partitions: Partitions) -> None:
-        self._sql = statements
-        self._partitions = partitions
-
-    def create(self, connection: Connection, rows: int, ahead: int) -> int:
-        """Create partitions of `rows` positions, up to `ahead` beyond the newest position, and return the count.
-
-        See `outbox.postgres.partitions.Partitions.create`.
-        """
-        newest = _newest_position(self._sql, connection)
-        present = self._partitions.present(connection)
-        low = max((found.high for found in present if found.low <= newest), default=0)
-        if newest - low > 2 * rows:  # after a long relay outage, the gap stays in the default partition
-            low = newest - newest % rows
-        return self._partitions.create(connection, low, newest + ahead * rows, rows, busy=newest + rows)
-
-    def positions_ahead(self, connection: Connection) -> int:
-        """Count the positions after the newest event that range partitions cover without a gap."""
-        following = _newest_position(self._sql, connection) + 1
-        return covered_until(self._partitions.present(connection), following) - following
-
-    def all(self, connection: Connection) -> list[Partition]:
-        """Every partition of the outbox."""
-        return self._partitions.present(connection)
-
-    def rows_in_default(self, connection: Connection, limit: int) -> int | None:
-        """Count the default partition's rows up to `limit`, or return None if it is missing or unreadable."""
-        default = next((found for found in self._partitions.present(connection) if found.default), None)
-        if default is None or not is_readable(connection, default.schema, default.name):
-            return None
-        name = sql.Identifier(default.schema, default.name)
-        row = connection.execute(
-            sql.SQL("SELECT count(*) FROM (SELECT FROM {} LIMIT %s) held").format(name), (limit,)
-        ).fetchone()
-        assert row is not None
-        return int(row[0])
-
-
-def _newest_position(statements: Statements, connection: Connection) -> int:
-    row = connection.execute(statements("SELECT coalesce(max(position), 0) FROM {outbox}")).fetchone()
-    assert row is not None
-    return int(row[0])

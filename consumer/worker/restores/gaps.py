@@ -19,7 +19,7 @@ from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.backfill import Backfiller, mode_of
-from consumer.worker.restores.retention import PendingGapReporter
+from consumer.worker.restores.pending_gaps import PendingGapReporter
 from consumer.worker.subscription import Subscription
 from outbox.errors import StreamUnusable
 from outbox.scheduler import Timer

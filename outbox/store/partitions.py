@@ -1,0 +1,58 @@
+"""Create and inspect the outbox's partitions."""
+
+from __future__ import annotations
+
+from psycopg import sql
+
+from outbox.postgres.partitioned_table import Partition
+from outbox.postgres.partitions import Partitions, covered_until
+from outbox.store.server import is_readable
+from outbox.store.statements import Connection, Statements
+
+
+class PartitionQueries:
+    """Creates and inspects the outbox's partitions."""
+
+    def __init__(self, statements: Statements, partitions: Partitions) -> None:
+        self._sql = statements
+        self._partitions = partitions
+
+    def create(self, connection: Connection, rows: int, ahead: int) -> int:
+        """Create partitions of `rows` positions, up to `ahead` beyond the newest position, and return the count.
+
+        See `outbox.postgres.partitions.Partitions.create`.
+        """
+        newest = newest_position(self._sql, connection)
+        present = self._partitions.present(connection)
+        low = max((found.high for found in present if found.low <= newest), default=0)
+        if newest - low > 2 * rows:  # after a long relay outage, the gap stays in the default partition
+            low = newest - newest % rows
+        return self._partitions.create(connection, low, newest + ahead * rows, rows, busy=newest + rows)
+
+    def positions_ahead(self, connection: Connection) -> int:
+        """Count the positions after the newest event that range partitions cover without a gap."""
+        following = newest_position(self._sql, connection) + 1
+        return covered_until(self._partitions.present(connection), following) - following
+
+    def all(self, connection: Connection) -> list[Partition]:
+        """Every partition of the outbox."""
+        return self._partitions.present(connection)
+
+    def rows_in_default(self, connection: Connection, limit: int) -> int | None:
+        """Count the default partition's rows up to `limit`, or return None if it is missing or unreadable."""
+        default = next((found for found in self._partitions.present(connection) if found.default), None)
+        if default is None or not is_readable(connection, default.schema, default.name):
+            return None
+        name = sql.Identifier(default.schema, default.name)
+        row = connection.execute(
+            sql.SQL("SELECT count(*) FROM (SELECT FROM {} LIMIT %s) held").format(name), (limit,)
+        ).fetchone()
+        assert row is not None
+        return int(row[0])
+
+
+def newest_position(statements: Statements, connection: Connection) -> int:
+    """Return the highest position in the outbox, or 0."""
+    row = connection.execute(statements("SELECT coalesce(max(position), 0) FROM {outbox}")).fetchone()
+    assert row is not None
+    return int(row[0])
