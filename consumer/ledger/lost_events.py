@@ -44,15 +44,24 @@ class LostEvents(ConsumerQueries):
         """
         return {event_id for (event_id,) in self._run(connection, statement, (self.consumer, uuid_array(ids)))}
 
+    def delete_failures(self, connection: Connection, ids: Collection[uuid.UUID]) -> set[uuid.UUID]:
+        """Delete the events' dead letters for other reasons, which an operator might requeue, and return their IDs."""
+        statement = """
+            DELETE FROM {dead_letters} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND reason <> ALL (%s)
+            RETURNING event_id
+        """
+        rows = self._run(connection, statement, (self.consumer, uuid_array(ids), [LOST, LOST_APPLIED]))
+        return {event_id for (event_id,) in rows}
+
     def revoke_version(self, connection: Connection, entity: Entity, version: int) -> None:
-        """Let a committed event take the version of a lost one that was applied.
+        """Let a committed event take the version of a lost one, if that is the last applied. Revoke the highest first.
 
         A sequence resumes at that version. Otherwise the previous version is unknown, and the next event applies.
         """
         statement = """
             UPDATE {entity_versions} SET version = CASE WHEN type = '' THEN %(version)s - 1 END
             WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
-                AND (version = %(version)s OR type = '' AND version > %(version)s)
+                AND version = %(version)s
         """
         self._run(connection, statement, self._parameters(entity, version))
 

@@ -33,7 +33,7 @@ HANDLING: Final[Privileges] = {
 }
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
-DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expire them or revive lost events
+DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expire them, and for lost events
 
 _READING: Final[Privileges] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
 #: Requeue, discard, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.

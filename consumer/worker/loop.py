@@ -133,8 +133,8 @@ class Worker:
         progress = ProgressReporter(context, sizer, shared=state is not None)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
-        gaps = GapTracker(context, subscription)
-        self._checkpointer = Checkpointer(context, subscription.streams, gaps.poll_soon)
+        self._gaps = gaps = GapTracker(context, subscription)
+        self._checkpointer = Checkpointer(context, subscription.streams, self._gap_opened)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._limits = limits = FailureLimits(context)
@@ -326,6 +326,11 @@ class Worker:
     def _verify_checkpoints(self) -> None:
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
         self._checkpointer.verify(has_unacknowledged=self._deliveries.has(FINISHED, RUNNING))
+
+    def _gap_opened(self) -> None:
+        self._gaps.poll_soon()
+        self._lost_events.rewind()
+        self._next_loss_check.trigger()
 
     def _check_lost_events(self) -> None:
         self._lost_events.check(self._deliveries.of(FETCHED), all_streams=True)

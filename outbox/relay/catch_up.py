@@ -16,7 +16,7 @@ from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
-from outbox.relay.lost_events import LostEventReporter
+from outbox.relay.lost_events import LostEventFinder
 from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Connection
@@ -45,7 +45,7 @@ class CatchUp:
         self._epochs = epochs
         self._backpressure = backpressure
         self._failures = failures
-        self._lost_events = LostEventReporter(context, streams, failures)
+        self._lost_events = LostEventFinder(context, streams, failures)
 
     def check_markers(self, counts: Counts) -> None:
         """Check every stream's marker and catch up the streams that are behind."""

@@ -26,7 +26,7 @@ _log = logging.getLogger("outbox.relay")
 #: After a failover or restore: maximum stream entries compared with the outbox, and maximum lost IDs logged.
 _MAX_COMPARED, _MAX_LOGGED = 100_000, 20
 
-#: How long the search for lost events may delay publishing to a stream.
+#: How long each search for lost events may delay publishing to a stream.
 _SCAN_TIMEOUT_SECONDS = 5.0
 
 
@@ -37,15 +37,17 @@ class _Tail:
     Attributes:
         ids: Its events, newest first.
         receipts: Their entry IDs, if the transport can list lost entries.
-        after: A snapshot in which none of them is visible.
+        after: The stream's batches up to this one survived.
+        has_replay: It includes replayed events, which can be of any age.
     """
 
     ids: list[uuid.UUID] = field(default_factory=list)
     receipts: list[str] = field(default_factory=list)
-    after: str = BEGINNING
+    after: int = 0
+    has_replay: bool = False
 
 
-class LostEventReporter:
+class LostEventFinder:
     """Compares a stream with the outbox, once per marker."""
 
     def __init__(self, context: RelayContext, streams: Streams, failures: StreamFailures) -> None:
@@ -57,10 +59,10 @@ class LostEventReporter:
         self._scan_timed_out = False  # the outbox is too large to scan
 
     def report(self, connection: Connection, name: str, found: Marker) -> None:
-        """Report a stream's events that PostgreSQL lost in a failover or restore.
+        """List and log a stream's events that PostgreSQL lost in a failover or restore.
 
-        The outbox has no index on IDs. If the scan exceeds `_SCAN_TIMEOUT_SECONDS`, or the stream no longer has the
-        entries to compare, only a possible loss is reported.
+        If the outbox is too large to search, or the stream no longer has the entries to compare, only a possible loss
+        is reported.
         """
         if self._reported.get(name) == found:
             return
@@ -68,9 +70,7 @@ class LostEventReporter:
         try:
             tail = self._read_tail(connection, name)
             published = tail.ids
-            if tail.after != BEGINNING or not self._scan_timed_out:
-                with read_only_transaction(connection, _SCAN_TIMEOUT_SECONDS):
-                    known = self._context.store.events.existing_ids(connection, published, tail.after)
+            if published and (known := self._existing(connection, name, tail)) is not None:
                 lost = [str(event_id) for event_id in dict.fromkeys(published) if event_id not in known]
                 self._list(connection, name, tail, known)
         except TransportUnavailable:
@@ -78,11 +78,7 @@ class LostEventReporter:
         except TransportError as error:
             self._failures.record(name, error)
             return
-        except psycopg.errors.QueryCanceled:
-            self._scan_timed_out = True
         self._reported[name] = found
-        if not published:
-            lost = None
         if lost == []:
             return
         number, shown = (None, []) if lost is None else (len(lost), lost[:_MAX_LOGGED])
@@ -102,25 +98,49 @@ class LostEventReporter:
 
     def _read_tail(self, connection: Connection, name: str) -> _Tail:
         """Return the entries after the stream's newest batch that the outbox has."""
-        transport, batches = self._context.transport, self._context.store.batches
+        tail, labels = _Tail(after=self._streams[name].needed), set[str]()
         if self._lists is None or is_queue(name):
-            return _Tail(transport.ids_after(name, self._streams[name].needed, _MAX_COMPARED))
-        tail = _Tail()
+            tail.ids = self._context.transport.ids_after(name, tail.after, _MAX_COMPARED)
+            tail.has_replay = self._context.transport.info(name).replayed is not None
+            return tail
         for page in self._lists.candidates(name):
-            labels = [label for label in map(label_of, page) if batch_number(label) is not None]
-            known = batches.known_labels(connection, labels)
+            valid = [label for label in map(label_of, page) if batch_number(label) is not None]
+            known = self._context.store.batches.known_labels(connection, valid)
             for entry in page:
                 if (label := label_of(entry)) in known:
-                    batch = batches.up_to(connection, batch_number(label) or 0)
-                    if batch and not transport.info(name).replayed:  # a replay appends older events
-                        tail.after = batch.prev
+                    tail.after = batch_number(label) or 0
                     return tail
                 if len(tail.ids) >= _MAX_COMPARED:
                     return tail
+                if label:
+                    tail.has_replay |= label in labels  # a replay repeats the label of the preceding batch
+                    labels.add(label)
                 if event_id := id_of(entry):
                     tail.ids.append(event_id)
                     tail.receipts.append(entry.receipt)
         return tail
+
+    def _existing(self, connection: Connection, name: str, tail: _Tail) -> set[uuid.UUID] | None:
+        """Return the tail's events that the outbox has, or None if that is unknown.
+
+        The outbox has no index on IDs. If it is too large to scan, search only the rows after the surviving batches,
+        where any other event of a lost batch must be.
+        """
+        if not self._scan_timed_out:
+            if (found := self._search(connection, tail.ids, BEGINNING)) is not None:
+                return found
+            self._scan_timed_out = True
+        batches = self._context.store.batches
+        following = batches.of_stream(connection, name, tail.after, 1)
+        first = following[0][0] if following else batches.newest(connection)
+        return None if first is None or tail.has_replay else self._search(connection, tail.ids, first.prev)
+
+    def _search(self, connection: Connection, ids: list[uuid.UUID], after: str) -> set[uuid.UUID] | None:
+        try:
+            with read_only_transaction(connection, _SCAN_TIMEOUT_SECONDS):
+                return self._context.store.events.existing_ids(connection, ids, after)
+        except psycopg.errors.QueryCanceled:
+            return None
 
     def _list(self, connection: Connection, name: str, tail: _Tail, known: set[uuid.UUID]) -> None:
         """List the lost entries, except those that predate this outbox or whose rows retention may have deleted."""

@@ -5,7 +5,7 @@ periodically, and records each entry before it processes anything else:
 
 * An event that was not applied becomes a dead letter. Its ledger row makes any delivery of the entry a duplicate.
 * An event that was applied gets a dead letter as a notice, and its version is revoked.
-* An event that is delivered in a later entry is in the outbox after all, usually because its producer recorded it
+* An event that is published after it was listed is in the outbox after all, usually because its producer recorded it
   again with the same ID. Both steps are then undone.
 """
 
@@ -29,7 +29,7 @@ from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, is_queue, replay_stream, topic_of
 from outbox.transport.reports import LOST, LOST_APPLIED
-from outbox.transport.stream.lost import LostEntries
+from outbox.transport.stream.lost import LostEntries, LostEntry
 from outbox.transport.stream.replies import entry_order
 
 _log = logging.getLogger("consumer.worker")
@@ -53,10 +53,14 @@ class LostEventTracker:
         self._actions = OperatorActions(self._ledger.consumer, self._ledger.schema)
         self._retention_seconds = context.settings.ledger_retention_days * DAY_SECONDS
         published = [name for name in streams if name != replay_stream(topic_of(name), self._consumer.name)]
-        self._cursors = {name: self._oldest_receipt() for name in published if not is_queue(name)}
-        self._receipts: dict[bytes, str] = {}  # the newest lost entry of each event, by its ``id`` field
-        self._is_loaded = False
+        self._streams = [name for name in published if not is_queue(name)]
+        self._cursors: dict[str, str] = {}
+        self._listed_ms: dict[bytes, int] = {}  # when each event was listed by the Redis clock, by its ``id`` field
         self._denial_log = Throttle()
+
+    def rewind(self) -> None:
+        """Read the lists again, because the consumer's database may have lost its records of them."""
+        self._cursors = {}
 
     def check(self, deliveries: Sequence[Delivery], *, all_streams: bool = False) -> None:
         """Record the newly listed events of the deliveries' streams, and revive those that the deliveries contain.
@@ -64,14 +68,15 @@ class LostEventTracker:
         Raises:
             TransportError, DatabaseUnavailable: Repeat the call before processing the deliveries.
         """
-        if self._lists is None or not self._cursors:
+        if self._lists is None or not self._streams:
             return
-        if not self._is_loaded:  # Redis may have lost the lists
-            self._receipts = self._gateway.query(self._queries.receipts)
-            self._is_loaded = True
+        if not self._cursors:
+            stored = self._gateway.query(self._queries.receipts)  # Redis may have lost the lists
+            self._listed_ms = {event_id: _milliseconds(receipt) + 1 for event_id, receipt in stored.items()}
+            self._cursors = dict.fromkeys(self._streams, self._oldest_receipt())
         required = {each.stream for each in deliveries if not isinstance(each, LeasedRetry)}
         wanted = {each.stream for each in deliveries}
-        streams = [name for name in self._cursors if all_streams or name in wanted]
+        streams = [name for name in self._streams if all_streams or name in wanted]
         while streams:
             pages = self._lists.read({name: self._cursors[name] for name in streams})
             streams = []
@@ -81,14 +86,14 @@ class LostEventTracker:
                 elif page:
                     self._record(self._lists, name, page)
                     streams.append(name)
-        if self._receipts and (revived := [each for each in deliveries if self._follows_lost_entry(each)]):
+        if self._listed_ms and (revived := [each for each in deliveries if self._follows_listing(each)]):
             self._revive(revived)
 
     def trim(self) -> None:
         """Delete the listed entries of which the ledger may no longer know."""
         if self._lists is None:
             return
-        for name in self._cursors:
+        for name in self._streams:
             try:
                 self._lists.trim(name, self._oldest_receipt())
             except TransportError as error:
@@ -109,12 +114,13 @@ class LostEventTracker:
                 extra={"action": "lost_events_denied", "stream": stream},
             )
 
-    def _record(self, lists: LostEntries, stream: str, page: Sequence[Delivery]) -> None:
+    def _record(self, lists: LostEntries, stream: str, page: Sequence[LostEntry]) -> None:
         first = lists.first_receipt(stream)
         with self._transaction() as connection:
-            letters = self._dead_letter(connection, self._decode(self._queries.unrecorded(connection, page)), first)
-        self._cursors[stream] = page[-1].receipt
-        self._receipts.update((entry.fields.get(b"id", b""), entry.receipt) for entry in page)
+            entries = self._queries.unrecorded(connection, [each.entry for each in page])
+            letters = self._dead_letter(connection, self._decode(entries), first)
+        self._cursors[stream] = page[-1].listed
+        self._listed_ms.update((each.entry.fields.get(b"id", b""), _milliseconds(each.listed)) for each in page)
         if letters:
             _log.error(
                 "consumer %s received %d events of stream %s that the outbox's database has since lost, and had "
@@ -141,24 +147,26 @@ class LostEventTracker:
         unapplied = waiting | ledger.processed.insert(connection, deliverable, outcome="dead")
         ledger.processed.mark(connection, waiting, "dead")
         outcomes = self._actions.outcomes(connection, items, lock=False)
+        if failed := [event_id for event_id in items.keys() - unapplied if outcomes.get(event_id) == "dead"]:
+            unapplied |= self._queries.delete_failures(connection, failed)
         letters = []
-        for event_id, item in items.items():
-            if event_id in waiting and item.ordering_key:
-                ledger.key_backlog.finish(connection, item.ordering_key, event_id, None)
+        for event_id, item in sorted(items.items(), key=lambda each: -each[1].version):
             is_applied = outcomes.get(event_id) == "applied"
             if is_applied and item.entity:
                 self._queries.revoke_version(connection, item.entity, item.version)
+            elif event_id in unapplied and item.ordering_key:
+                ledger.key_backlog.finish(connection, item.ordering_key, event_id, None)
             if is_applied or event_id in unapplied:
                 reason = LOST_APPLIED if is_applied else LOST
                 letters.append(DeadLetter(item.delivery, item.event, reason, _ERRORS[reason], int(is_applied)))
-        ledger.dead_letters.insert(connection, letters)
+        ledger.dead_letters.insert(connection, letters[::-1])
         return letters
 
-    def _follows_lost_entry(self, delivery: Delivery) -> bool:
-        lost = self._receipts.get(delivery.fields.get(b"id", b""))
-        if lost is None or isinstance(delivery, LeasedRetry):
+    def _follows_listing(self, delivery: Delivery) -> bool:
+        listed_ms = self._listed_ms.get(delivery.fields.get(b"id", b""))
+        if listed_ms is None or isinstance(delivery, LeasedRetry):
             return False
-        return delivery.stream not in self._cursors or entry_order(delivery.receipt) > entry_order(lost)
+        return _milliseconds(delivery.receipt) >= listed_ms
 
     def _revive(self, deliveries: Sequence[Delivery]) -> None:
         items = self._decode(deliveries)
@@ -168,6 +176,8 @@ class LostEventTracker:
                 if outcome == "applied" and (entity := items[event_id].entity):
                     self._queries.restore_version(connection, entity, items[event_id].version)
                     self._ledger.retries.wake_successors(connection, {entity: items[event_id].version}, _WAKE_LIMIT)
+        for delivery in deliveries:
+            self._listed_ms.pop(delivery.fields[b"id"], None)
 
     def _decode(self, deliveries: Sequence[Delivery]) -> dict[uuid.UUID, Item]:
         """Return the events that have or would get a ledger row."""
@@ -179,3 +189,7 @@ class LostEventTracker:
         with self._gateway.autocommit() as connection, isolation.transaction(connection):
             self._actions.set_lock_timeout(connection, LOCK_TIMEOUT_SECONDS)
             yield connection
+
+
+def _milliseconds(receipt: str) -> int:
+    return entry_order(receipt)[0]

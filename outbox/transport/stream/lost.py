@@ -5,23 +5,39 @@ it has applied, and whose entry may be trimmed at any time.
 
 Invariants:
 
-* A copy has the ID of its entry, so several relays can add the same entries, and a reader needs only a cursor.
-* The relay adds the entries before it publishes anything else to the stream. A worker that reads the list after a
-  delivery therefore finds every lost event that precedes the delivery.
+* An entry may be listed more than once. Each listing is newest first, the order in which versions are revoked.
+* A relay that finds lost entries lists them before it publishes anything else to the stream. A worker that reads the
+  list after a delivery therefore finds those that precede the delivery.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 from outbox.errors import TransportError
 from outbox.transport.redis.servers import Command, Servers, run_command
 from outbox.transport.stream import lookup
-from outbox.transport.stream.replies import entry_order, parse_deliveries
+from outbox.transport.stream.replies import parse_deliveries
 from outbox.transport.types import Delivery
 
 #: Entries per reply. Each may be a megabyte.
 _PAGE = 100
+#: The field of a copy that holds the ID of its entry. It is not a valid header name.
+_RECEIPT = b"_receipt"
+
+
+@dataclass(frozen=True, slots=True)
+class LostEntry:
+    """An entry in the list.
+
+    Attributes:
+        listed: The ID of the copy, which begins with the time of the listing.
+    """
+
+    entry: Delivery
+    listed: str
 
 
 class LostEntries:
@@ -37,21 +53,21 @@ class LostEntries:
         return lookup.pages_backwards(self._servers, self._key_of(stream), stream)
 
     def add(self, stream: str, receipts: Sequence[str]) -> None:
-        """Copy entries to the list, unless it has them or they were trimmed."""
+        """Copy entries to the list, unless they were trimmed. `receipts` is ordered newest first."""
         source, key = self._key_of(stream), self._list_key(stream)
-        ordered = sorted(receipts, key=entry_order)
-        for start in range(0, len(ordered), _PAGE):
-            found = self._run([(source, (b"XRANGE", source, each, each)) for each in ordered[start : start + _PAGE]])
-            self._run([(key, (b"XADD", key, receipt, *fields)) for reply in found for receipt, fields in reply or ()])
+        for start in range(0, len(receipts), _PAGE):
+            replies = self._run([(source, (b"XRANGE", source, each, each)) for each in receipts[start : start + _PAGE]])
+            entries = [entry for reply in replies for entry in reply]
+            self._run([(key, (b"XADD", key, "*", *fields, _RECEIPT, receipt)) for receipt, fields in entries])
 
     # --- the consumer's side ---
 
-    def read(self, cursors: Mapping[str, str]) -> dict[str, list[Delivery] | TransportError]:
-        """Return the page of each stream's list that follows an entry ID, in one round trip."""
+    def read(self, cursors: Mapping[str, str]) -> dict[str, list[LostEntry] | TransportError]:
+        """Return the page of each stream's list that follows a `LostEntry.listed`, in one round trip."""
         keys = {stream: self._list_key(stream) for stream in cursors}
         commands = [(key, (b"XRANGE", key, f"({cursors[name]}", "+", b"COUNT", _PAGE)) for name, key in keys.items()]
         return {
-            stream: reply if isinstance(reply, TransportError) else parse_deliveries(stream, reply)
+            stream: reply if isinstance(reply, TransportError) else list(map(_parse, parse_deliveries(stream, reply)))
             for stream, reply in zip(keys, self._servers.run(commands), strict=True)
         }
 
@@ -62,16 +78,22 @@ class LostEntries:
         return found[0].receipt if found else None
 
     def trim(self, stream: str, receipt: str) -> None:
-        """Delete the copies older than an entry ID."""
+        """Delete the copies whose IDs precede `receipt`."""
         key = self._list_key(stream)
         run_command(self._servers, key, (b"XTRIM", key, b"MINID", receipt))
 
     def _list_key(self, stream: str) -> str:
         return f"{self._key_of(stream)}:lost"
 
-    def _run(self, commands: Sequence[tuple[str, Command]]) -> list[list[tuple[bytes, list[bytes]]]]:
+    def _run(self, commands: Sequence[tuple[str, Command]]) -> list[Any]:
         replies = self._servers.run(commands) if commands else []
         for reply in replies:
-            if isinstance(reply, TransportError) and "equal or smaller" not in str(reply):  # XADD of a present ID
+            if isinstance(reply, TransportError):
                 raise reply
         return replies
+
+
+def _parse(copy: Delivery) -> LostEntry:
+    fields = dict(copy.fields)
+    receipt = fields.pop(_RECEIPT, b"0-0").decode()
+    return LostEntry(Delivery(copy.stream, receipt, fields), copy.receipt)

@@ -9,7 +9,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from consumer import Consumer, Order, Retry
+from consumer import Consumer, Order, Reject, Retry
 from consumer.ledger.lost_events import LostEvents
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.reconcile import reconcile
@@ -19,19 +19,21 @@ from outbox import operations
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportUnavailable
 from outbox.operations.problems import consumer_problems
 from outbox.store import Store
+from outbox.store.events import EventQueries
+from outbox.store.windows import BEGINNING
 from outbox.transport.stream.lost import LostEntries
 from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
 from tests.support.restore import expire_lease, records
-from tests.support.restores import Database, actions
+from tests.support.restores import RESTORED, Database, actions
 from tests.support.waiting import eventually
 
-refused = set()
+refused = {}  # the error to raise, by version
 
 
 def refuse(event, session):
     if event.version in refused:
-        raise RuntimeError("not yet")
+        raise refused[event.version]("not yet")
     note(event, session)
 
 
@@ -177,10 +179,11 @@ def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
     assert (failover.letters(), failover.problems()) == ([], [])
 
 
+@pytest.mark.parametrize("error", [RuntimeError, Reject])
 @pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
-def test_lost_event_that_awaits_a_retry_is_dead_lettered_and_frees_its_key(failover, order):
+def test_lost_event_that_has_failed_is_dead_lettered_as_lost_and_frees_its_key(failover, order, error):
     worker, first = begin(failover, order)
-    refused.add(2)
+    refused[2] = error
     lost = failover.publish(order, 2)
     failover.run(worker)
     failover.fail_over()
@@ -232,6 +235,92 @@ def test_replayed_event_is_not_lost(failover, caplog):
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
     assert [each.ids for each in records(caplog, "events_lost")] == [lost]
+
+
+def test_replay_to_the_consumer_before_the_failover_does_not_revive_a_lost_event(failover):
+    worker, first = begin(failover, Order.LATEST)
+    lost = failover.publish(Order.LATEST, 2)
+    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--group", "ledger", "--yes").wait() == 0
+    failover.fail_over()
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
+
+
+def test_second_restore_to_an_earlier_point_lists_older_events(failover):
+    worker, first = begin(failover, Order.LATEST)
+    earlier, lost = failover.backup, failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    failover.outbox.db.execute("INSERT INTO outbox_group (stream, name, acked) VALUES (%s, 'ledger', 2)", (TOPIC,))
+    failover.back_up()
+    failover.publish(Order.LATEST, 1, key="B")
+    failover.fail_over()
+    failover.backup = earlier
+    failover.fail_over()
+    committed = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    assert failover.effects() == first + lost + committed
+
+
+def test_sequence_that_has_passed_a_lost_version_is_not_set_back(failover, monkeypatch):
+    with monkeypatch.context() as patch:  # as a worker of an earlier release
+        patch.setattr(LostEntries, "read", lambda *_: {})
+        worker, _ = begin(failover, Order.NEXT)
+        failover.publish(Order.NEXT, 2)
+        failover.run(worker)
+        failover.fail_over()
+        failover.publish(Order.NEXT, 2, 3)
+        failover.run(worker)
+    following = failover.publish(Order.NEXT, 4)
+    failover.run(worker)
+    assert failover.effects()[-1:] == following
+
+
+def test_version_is_revoked_again_after_the_consumers_database_reverts(failover, monkeypatch):
+    monkeypatch.setattr("tests.support.restores.RESTORED", (*RESTORED, "entity_versions"))
+    worker, first = begin(failover, Order.LATEST)
+    lost = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    backup = failover.own.backup()
+    failover.fail_over()
+    advance_clock(worker, 10)
+    failover.run(worker)
+    failover.own.restore(backup)
+    advance_clock(worker, 10)
+    worker.run_once()
+    committed = failover.publish(Order.LATEST, 2)
+
+    def is_processed():
+        drain(failover.relay)
+        worker.run_once()
+        return failover.own.db.execute("SELECT FROM processed_messages WHERE event_id = %s", committed).fetchall()
+
+    eventually(is_processed)
+    assert failover.effects() == first + lost + committed
+
+
+@pytest.mark.parametrize("has_replay", [False, True])
+def test_outbox_that_is_too_large_to_scan(failover, monkeypatch, caplog, has_replay):
+    """Only the newest rows are searched, which would be wrong for replayed events."""
+    search = EventQueries.existing_ids
+
+    def without_full_scan(self, connection, ids, after):
+        if after == BEGINNING:
+            raise psycopg.errors.QueryCanceled
+        return search(self, connection, ids, after)
+
+    monkeypatch.setattr(EventQueries, "existing_ids", without_full_scan)
+    begin(failover, Order.ANY)
+    failover.publish(Order.ANY, 2)
+    failover.outbox.db.execute("INSERT INTO outbox_group (stream, name, acked) VALUES (%s, 'ledger', 2)", (TOPIC,))
+    failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
+    failover.outbox.write(type="ANY")  # it survives, although its batch does not
+    failover.back_up()
+    lost = failover.publish(Order.ANY, 4)
+    if has_replay:
+        assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--yes").wait() == 0
+    failover.fail_over()
+    assert [each.ids for each in records(caplog, "events_lost")] == [[] if has_replay else lost]
+    assert failover.outbox.redis.xlen(failover.outbox.key() + ":lost") == (0 if has_replay else 1)
 
 
 def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):

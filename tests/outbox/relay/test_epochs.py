@@ -17,6 +17,7 @@ from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.relay.loop import is_retryable
 from outbox.store import Connection, Store, moves
+from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost, Measurement
 from outbox.transport import Marker, Part, StreamTransport
 from tests.support.relay_groups import ManualGroup, eager_relay
@@ -149,17 +150,17 @@ def test_slow_lost_event_scan_does_not_block_publishing(
         restored.restore(harness)
         expire_lease(harness)
         ids = restored.write(2) + restored.write(1, topic="other")
-        relay, scans = restored.relay(), list[int]()
+        relay, scans = restored.relay(), list[str]()
 
-        def known(connection: Connection, published: Sequence[uuid.UUID], _after: str) -> set[uuid.UUID]:
-            scans.append(len(published))
+        def known(connection: Connection, _ids: Sequence[uuid.UUID], after: str) -> set[uuid.UUID]:
+            scans.append(after)
             connection.execute("SELECT pg_sleep(3600)")
             return set()
 
         monkeypatch.setattr(relay._context.store.events, "existing_ids", known)
         drain(relay)
         assert set(ids) <= {*restored.ids(), *restored.ids("other")}
-    assert len(scans) == 1
+    assert scans.count(BEGINNING) == 1
     logged = [r for r in caplog.records if getattr(r, "action", "") == "events_lost"]
     assert {(r.stream, r.events) for r in logged} == {(TOPIC, None), ("other", None)}  # type: ignore[attr-defined]
 
