@@ -47,7 +47,8 @@ def run_command(
     tmp_path.mkdir()
     (tmp_path / "shop.py").write_text(handlers)
     output = tmp_path / "output"
-    clean = {n: v for n, v in os.environ.items() if not n.startswith(("CONSUMER_", "OUTBOX_"))}
+    settings = ("CONSUMER_", "OUTBOX_", "DATABASE_URL", "REDIS_URL")
+    clean = {n: v for n, v in os.environ.items() if not n.startswith(settings)}
     with reserved_port() as port, output.open("wb") as sink, ExitStack() as cleanup:
         defaults = {
             f"{side}_{name}": value

@@ -136,13 +136,14 @@ def test_status_reports_a_memory_pause(database_url: str, own_valkey: Callable[.
     server = own_valkey(settings={"maxmemory": "64mb", "maxmemory-policy": "noeviction"})
     with RelayHarness(database_url, server.url) as harness:
         fillers: list[str] = []
+        size = (16 << 10) - 64  # fills an allocation; SETRANGE would reserve twice its length in Redis 7.0
 
         def fill(share: float) -> None:
             """Add or delete unrelated keys until this share of memory is used."""
             rest = int(share * (64 << 20)) - int(harness.redis.info("memory")["used_memory"])
-            for _ in range(abs(rest) >> 20):
+            for _ in range(abs(rest) // size):
                 if rest > 0:
-                    harness.redis.setrange(f"filler {len(fillers)}", (1 << 20) - 1, b"x")
+                    harness.redis.set(f"filler {len(fillers)}", bytes(size))
                     fillers.append(f"filler {len(fillers)}")
                 else:
                     harness.redis.delete(fillers.pop())
