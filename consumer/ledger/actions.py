@@ -22,6 +22,7 @@ from consumer.ledger.statements import (
     milliseconds,
     uuid_array,
 )
+from outbox.transport.reports import LOST
 
 #: A dead letter's topic. In rows that predate the column, it is derived from the stream name.
 TOPIC: LiteralString = "coalesce(topic, split_part(stream, ':', 1))"
@@ -47,15 +48,18 @@ class OperatorActions(ConsumerQueries):
 
     def find_dead_letters(
         self, connection: Connection, numbers: Sequence[int], lock: bool
-    ) -> list[tuple[int, uuid.UUID | None, bool]]:
-        """Return (number, event ID, truncated) of existing dead letters, by number.
+    ) -> list[tuple[int, uuid.UUID | None, bool, bool]]:
+        """Return (number, event ID, truncated, lost and versioned) of existing dead letters, by number.
 
         With `lock`, lock the rows and skip those already locked.
         """
-        statement = "SELECT id, event_id, cut FROM {dead_letters} WHERE consumer = %s AND id = ANY (%s) ORDER BY id"
+        statement = """
+            SELECT id, event_id, cut, reason = %s AND version IS NOT NULL FROM {dead_letters}
+            WHERE consumer = %s AND id = ANY (%s) ORDER BY id
+        """
         if lock:
             statement += _SKIP_LOCKED
-        return self._run(connection, statement, (self.consumer, list(numbers))).fetchall()
+        return self._run(connection, statement, (LOST, self.consumer, list(numbers))).fetchall()
 
     def restore_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
         """Recreate purged ledger rows as ``waiting``, in ID order, and return the IDs. Waits for concurrent inserts."""

@@ -34,6 +34,7 @@ class SkipReason(enum.StrEnum):
     """The reason a dead letter was skipped."""
 
     CUT = "cut"  # stored truncated
+    LOST = "lost"  # a lost event, whose version a committed event may need
     DONE = "done"  # its event was applied, or a newer one was
     WAITING = "waiting"  # its event is already scheduled for retry
     BUSY = "busy"  # another transaction has locked its ledger row
@@ -142,11 +143,13 @@ def requeue(
     def step(numbers: Sequence[int], first: Sequence[int]) -> _Results:
         results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
-        for number, event_id, cut in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
-            duplicate = event_id is not None and event_id in wanted
-            results[number] = SkipReason.CUT if cut else SkipReason.WAITING if duplicate else None
-            if not cut and not duplicate:
-                wanted[event_id or number] = number
+        for number, event_id, cut, lost in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
+            if cut or lost:
+                results[number] = SkipReason.CUT if cut else SkipReason.LOST
+            elif event_id is not None and event_id in wanted:
+                results[number] = SkipReason.WAITING
+            else:
+                results[number], wanted[event_id or number] = None, number
         ids = {event_id for event_id in wanted if isinstance(event_id, uuid.UUID)}
         outcomes = operations.actions.outcomes(connection, ids, lock=False)
         restored = set[uuid.UUID]()
@@ -190,12 +193,12 @@ def discard(
     def step(numbers: Sequence[int], _first: Sequence[int]) -> _Results:
         results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
         letters = operations.actions.find_dead_letters(connection, numbers, lock=True)
-        results |= {number: None for number, _, _ in letters}
+        results |= {number: None for number, *_ in letters}
         if forget:
-            ids = {event_id for _, event_id, _ in letters if event_id}
+            ids = {event_id for _, event_id, *_ in letters if event_id}
             busy = set(operations.actions.outcomes(connection, ids, lock=False))
             busy -= set(operations.actions.outcomes(connection, ids, lock=True))
-            results |= {number: SkipReason.BUSY for number, event_id, _ in letters if event_id in busy}
+            results |= {number: SkipReason.BUSY for number, event_id, *_ in letters if event_id in busy}
             operations.actions.delete_ledger_rows(connection, ids - busy)
         operations.actions.discard(connection, [number for number, result in results.items() if result is None])
         return results

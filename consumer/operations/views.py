@@ -28,6 +28,7 @@ _JOINERS = {"\N{ZERO WIDTH NON-JOINER}", "\N{ZERO WIDTH JOINER}"}
 #: The explanation and remedy for each skip reason.
 SKIP_EXPLANATIONS = {
     SkipReason.CUT: "they were stored truncated and cannot be requeued",
+    SkipReason.LOST: "the producer has lost these events and will reuse their versions; repeat the changes there",
     SkipReason.DONE: "their events, or newer versions, have since been applied; discard them",
     SkipReason.WAITING: "their events are already scheduled for retry",
     SkipReason.BUSY: "other transactions have locked their ledger rows; try again",

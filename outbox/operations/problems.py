@@ -118,8 +118,8 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             "events-lost",
             f"consumer {name} has applied {format_count(_total(applied), 'event')} {cause}"
             + (f"; keys: {named}" if keys else ""),
-            f"List them with `consumer dead list {name} --reason {LOST_APPLIED}`. Undo their effects or repeat the "
-            "changes in the producer, then discard them.",
+            f"Run `consumer reconcile --repair`, and list them with `consumer dead list {name} --reason "
+            f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them.",
         )
     if unapplied := [each for each in consumer.failures if each.cause == LOST]:
         yield warning(

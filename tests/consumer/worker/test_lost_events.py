@@ -10,7 +10,9 @@ import psycopg
 import pytest
 
 from consumer import Consumer, Order, Reject, Retry
+from consumer.ledger import Operations, Selection
 from consumer.ledger.lost_events import LostEvents
+from consumer.operations import dead_letters
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
@@ -212,6 +214,23 @@ def test_lost_event_that_is_recorded_again_is_applied_once(failover, was_applied
     third = failover.publish(Order.NEXT, 3)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == ([*first, lost, *third], [])
+
+
+def test_only_a_lost_event_without_a_version_can_be_requeued(failover):
+    worker, first = begin(failover, Order.NEXT)
+    failover.publish(Order.NEXT, 2)
+    applied = failover.publish(Order.ANY, None)
+    failover.run(worker)
+    failover.publish(Order.NEXT, 3)
+    unversioned = failover.publish(Order.ANY, None)
+    failover.fail_over()
+    failover.run(worker)
+    queries = Operations("ledger")
+    chosen = dead_letters.choose(failover.own.db, queries, Selection())
+    *_, progress = dead_letters.requeue(failover.own.db, queries, chosen)
+    assert (progress.done, progress.kept) == (1, {"done": 2, "lost": 1})
+    eventually(lambda: advance_clock(worker, 10) or worker.run_once())
+    assert failover.effects()[len(first) + 1 :] == applied + unversioned
 
 
 def test_event_whose_batch_alone_was_lost_is_applied(failover, caplog):
