@@ -18,10 +18,10 @@ from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.lost_events import LostEventFinder
 from outbox.relay.sealer import group_by_stream
-from outbox.relay.streams import Stream, Streams
+from outbox.relay.streams import Stream, Streams, check_marker_owners
 from outbox.store import Connection
 from outbox.telemetry import Published, StreamBehind
-from outbox.transport import Marker, Part, topic_of
+from outbox.transport import Marker, Part, is_queue, topic_of
 
 _log = logging.getLogger("outbox.relay")
 
@@ -45,10 +45,13 @@ class CatchUp:
         self._epochs = epochs
         self._backpressure = backpressure
         self._failures = failures
+        self._idle_checked_in = 0  # the epoch of the last `_check_idle_streams`
         self._lost_events = LostEventFinder(context, streams, failures)
 
     def check_markers(self, counts: Counts) -> None:
         """Check every stream's marker and catch up the streams that are behind."""
+        if self._idle_checked_in != self._epochs.current:
+            self._check_idle_streams()
         if not self._streams:
             return
         markers = self._epochs.check_owners(self._context.transport.markers(list(self._streams)))
@@ -75,6 +78,18 @@ class CatchUp:
                 continue
             self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
             self.republish(name, stream, found, counts)
+
+    def _check_idle_streams(self) -> None:
+        """Find lost events in the streams without retained batches, of which only the groups are known."""
+        transport, connection = self._context.transport, self._context.connect()
+        idle = [name for name in self._streams.declared if name not in self._streams and not is_queue(name)]
+        markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle)) if idle else {}
+        for name, found in markers.items():
+            if not isinstance(found, Marker) or found.epoch >= self._epochs.current:
+                continue
+            if not self._epochs.is_known(connection, name, found):
+                self._lost_events.report(connection, name, found)
+        self._idle_checked_in = self._epochs.current
 
     def republish(
         self, name: str, stream: Stream, found: Marker | None, counts: Counts, after: int | None = None

@@ -113,8 +113,8 @@ class EpochTracker:
 
     def is_known(self, connection: Connection, name: str, marker: Marker) -> bool:
         """Return whether the marker's batch exists in this database or predates the retained batches."""
-        stream = self._streams[name]
-        if (marker.seq, marker.token) == (stream.seq, stream.token):
+        stream = self._streams.get(name)
+        if stream and (marker.seq, marker.token) == (stream.seq, stream.token):
             return True
         if self._context.store.batches.token(connection, marker.seq) == marker.token:
             return True

@@ -98,7 +98,8 @@ class LostEventFinder:
 
     def _read_tail(self, connection: Connection, name: str) -> _Tail:
         """Return the entries after the stream's newest batch that the outbox has."""
-        tail, labels = _Tail(after=self._streams[name].needed), set[str]()
+        stream = self._streams.get(name)  # None if it has no retained batch
+        tail, labels = _Tail(after=stream.needed if stream else 0), set[str]()
         if self._lists is None or is_queue(name):
             tail.ids = self._context.transport.ids_after(name, tail.after, _MAX_COMPARED)
             tail.has_replay = self._context.transport.info(name).replayed is not None

@@ -80,6 +80,14 @@ def test_restores_copies_and_moves_lose_nothing(with_sandbox: Callable[[Machine]
 RECOVERIES: dict[str, list[tuple[Any, ...]]] = {
     "unread version is lost": [("outbox_fails_over", 1, False, True), ("record", 2), ("record", 1)],
     "applied version is lost": [("outbox_fails_over", 2, True, True), ("record", 2), ("record", 1)],
+    "version of an idle topic is lost": [("retention_passes",), ("outbox_fails_over", 1, False, True), ("record", 2)],
+    "record of a lost version is reverted": [
+        ("outbox_fails_over", 1, True, False),
+        ("database_is_backed_up",),
+        ("drain_and_check",),
+        ("database_is_restored", False, "nothing"),
+        ("record", 2),
+    ],
     "server freezes during a handler": [("server_freezes_during_handler",)],
     "dismissal precedes a rewrite": [("late_consumer_starts", True), ("outbox_is_rewritten",), ("deliver", 2)],
     "late start precedes a move": [("late_consumer_starts", False), ("database_is_moved", ""), ("deliver", 2)],
