@@ -60,6 +60,8 @@ class Backfiller:
         """
         mode = mode_of(gap)
         if mode == "count":
+            if gap.through is None and self._has_backlog(gap.stream, reply.through):
+                return False  # the estimate may include events that the group is about to process
             self._counted(connection, gap, reply)
         elif mode == "list":
             self._compare(connection, gap, reply)
@@ -84,6 +86,14 @@ class Backfiller:
         acked = next((group.acked or 0 for group in state.groups if group.name == name), 0)
         return "processed" if acked >= published.seq else "processing"
 
+    def _has_backlog(self, stream: str, through: int) -> bool:
+        """Return whether the group has unfinished entries that may belong to the batches up to `through`."""
+        return any(
+            (group.pending or group.undelivered) and (group.acked or 0) < through
+            for group in self._transport.inspect(stream).groups
+            if group.name == self._consumer.name
+        )
+
     def _expected(self, reply: BackfillReply) -> list[uuid.UUID]:
         """Return the listed events that leave a ledger row."""
         return [event_id for event_id, event_type in reply.listed if not self._consumer.ignores(event_type)]
@@ -91,7 +101,9 @@ class Backfiller:
     def _counted(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         sample = self._expected(reply)
         # Without a known boundary the count is an estimate, which only the sample can confirm.
-        if reply.events and (sample if gap.through is None else reply.listed):
+        if reply.events and (
+            self._ledger.gaps.unprocessed(connection, sample) if gap.through is None else reply.listed
+        ):
             counted = replace(gap, through=reply.through, events=reply.events, sample=sample)
             self._ledger.gaps.update(connection, counted, progress=True)
         else:

@@ -29,6 +29,7 @@ from outbox.transport import MemoryTransport, Router, streams_of
 from outbox.transport.redis import acl
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers
+from tests.support.clocks import advance_clock
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC
 from tests.support.restore import records
@@ -434,3 +435,23 @@ def test_transport_without_backfill_keeps_delivering(site: BackfillHarness) -> N
 def test_invalid_start_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=r"^start: "):
         Consumer("late", **options)
+
+
+def test_slower_of_two_first_consumers_skips_nothing(site: BackfillHarness, caplog: pytest.LogCaptureFixture) -> None:
+    site.start_relay()
+    slow = site.start_worker(handlers("slow"), batch_size=1)
+    slow.run_once()
+    site.running.remove(slow)
+    site.start_worker(handlers()).run_once()
+    ids = site.write(40)
+    finished = "SELECT count(*) FROM public.outbox_group WHERE acked = (SELECT max(seq) FROM public.outbox_batch)"
+    site.run_until(lambda: site.applied() == ids and site.one(finished))
+    site.db.execute("UPDATE public.consumer_gaps SET request = DEFAULT")  # any reply so far is lost
+    site.running.append(slow)
+
+    def is_finished() -> bool:
+        advance_clock(slow, 5)  # makes a poll of the gap due
+        return len(site.applied()) == 2 * len(ids) and not site.gaps()
+
+    site.run_until(is_finished)
+    assert not warnings(caplog)
