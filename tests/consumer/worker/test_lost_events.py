@@ -86,8 +86,11 @@ class Failover:
         def is_idle():
             worker.run_once()
             streams = [self.outbox.key(TOPIC), self.outbox.key(f"{TOPIC}:@ledger")]
-            groups = [group for name in streams for group in self.outbox.redis.xinfo_groups(name)]
-            return not any(group["pending"] or group["lag"] for group in groups)
+            return not any(  # Redis 7.0 counts trimmed entries in a group's lag
+                group["pending"] or self.outbox.redis.xrange(name, b"(" + group["last-delivered-id"], count=1)
+                for name in streams
+                for group in self.outbox.redis.xinfo_groups(name)
+            )
 
         eventually(is_idle)
 

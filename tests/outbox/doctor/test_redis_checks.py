@@ -199,7 +199,8 @@ def test_checks_work_with_least_privilege(database_url: str, own_valkey: Callabl
     with RelayHarness(database_url, acl_user_url(server, "~*", "+@all", "-info")) as harness:
         findings = examine(harness.settings())
         assert single(findings, "redis-info").level == "warning"
-        assert single(findings, "redis-version").what.startswith("Valkey version "), "HELLO reports the version"
+        version = single(findings, "redis-version").what
+        assert version.startswith(("Valkey version ", "Redis version ")), "HELLO reports the version"
         assert not with_code(findings, "redis-memory"), "a skipped check must not be reported as passed"
 
 
