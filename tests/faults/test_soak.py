@@ -9,10 +9,11 @@ import pytest
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import sabotage
-from tests.faults.soak import restores
+from tests.faults.soak import restores, scenarios
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.key_order import KeyOrderSoak
+from tests.faults.soak.network import Fault
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.proof.sabotage import SABOTAGES
 
@@ -25,6 +26,13 @@ def run_each_fault_once(soak: Soak) -> Counter[str]:
     assert tally["events"] > 0
     assert [name for name in soak.faults() if not tally[name]] == []
     return tally
+
+
+class WithoutScenarios(Soak):
+    """The scenarios are slow, and have their own test."""
+
+    def faults(self) -> dict[str, Fault]:
+        return {name: fault for name, fault in super().faults().items() if name not in scenarios.NAMES}
 
 
 class Restored(Sabotaged):
@@ -43,7 +51,7 @@ class BarrierCrashes(Sabotaged):
 @pytest.mark.xdist_group("soak")  # each soak runs at least eight processes
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_invariant_holds_under_every_fault(kind: str) -> None:
-    with Soak(kind=kind, pooled=kind == "cluster") as soak:
+    with WithoutScenarios(kind=kind, pooled=kind == "cluster") as soak:
         run_each_fault_once(soak)
 
 
@@ -52,6 +60,14 @@ def test_every_invariant_holds_under_every_fault(kind: str) -> None:
 def test_every_invariant_holds_through_a_restore_and_copies() -> None:
     with Restored() as soak:
         assert run_each_fault_once(soak)[restores.LOST_ROWS] > 0
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+@pytest.mark.parametrize("name", scenarios.NAMES)
+def test_recovery_does_no_harm(name: str) -> None:
+    with type("Scenario", (Sabotaged,), {"with_faults": (name,)})() as soak:
+        assert run_each_fault_once(soak)[name] == 1
 
 
 @pytest.mark.extended
@@ -115,5 +131,5 @@ def test_key_order_holds_under_faults() -> None:
 @pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_every_invariant_holds_on_the_applications_connections() -> None:
-    with Soak(pooled=True, concurrency=4, joined=True) as soak:
+    with WithoutScenarios(pooled=True, concurrency=4, joined=True) as soak:
         run_each_fault_once(soak)

@@ -77,8 +77,8 @@ def disordered(run: History) -> Iterable[Event]:
 
 
 def outdated(run: History) -> Iterable[Event]:
-    """With Order.LATEST, applied versions strictly increase."""
-    applied = (event for event in dict.fromkeys(run.applied) if event.type in run.latest)
+    """With Order.LATEST, the applied versions of committed events strictly increase."""
+    applied = (event for event in dict.fromkeys(run.applied) if event.type in run.latest and event not in run.doubtful)
     return _behind(applied, lambda event: (event.type, event.key), le)
 
 

@@ -16,14 +16,17 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
+from tests.faults.soak.invariants import APPLIED_TWICE, LOST, WRONG_PROJECTIONS
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.restores import LOST_ROWS
-from tests.faults.soak.run import KINDS, LOST_COMMITS, FaultInjectionError, Soak
+from tests.faults.soak.run import FALSE_ALARMS, KINDS, LOST_COMMITS, FaultInjectionError, Soak
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
 #: Progress of an unfinished run.
 PROGRESS = ROOT / "build/soak.json"
+#: Tally keys that must be zero.
+RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, WRONG_PROJECTIONS)
 
 
 class Slice(NamedTuple):
@@ -163,15 +166,17 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool, target: str = "soak"
         tally.update(each["tally"])
     for what, number in tally.most_common():
         print(f"{number:12,} {what}")
+    print(", ".join(f"{tally[name]:,} {name}" for name in RESULT))
     violated = {part: each["violations"] for part, each in done.items() if each["violations"]}
     for part, violations in violated.items():
         print(f"\ninvariants violated; to reproduce: {part}\n{violations}")
     if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        figures = {name: tally[name] for name in ("faults", "events", "republished entries", LOST_COMMITS, LOST_ROWS)}
+        names = ("faults", "events", "republished entries", LOST_COMMITS, LOST_ROWS, *RESULT)
+        figures = {name: tally[name] for name in names}
         record(target, {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
-        print("every invariant holds: no lost, duplicated or reordered events, false refusals or manual restarts")
+        print("every invariant holds: no lost, duplicated or reordered events, false alarms or manual restarts")
     return int(bool(violated))
 
 

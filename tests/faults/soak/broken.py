@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.faults.soak import restores
+from tests.faults.soak import restores, scenarios
 from tests.faults.soak.network import Fault
 from tests.faults.soak.run import Soak
 
@@ -17,7 +17,7 @@ class Sabotaged(Soak):
 
     @property
     def separate_database(self) -> bool:  # type: ignore[override]
-        return not set(self.with_faults).isdisjoint(restores.NAMES)
+        return not set(self.with_faults).isdisjoint((*restores.NAMES, *scenarios.NAMES))
 
     def faults(self) -> dict[str, Fault]:
         return {name: fault for name, fault in super().faults().items() if name in self.with_faults}

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import psycopg
 
@@ -26,7 +27,12 @@ from tests.support.standby import base_backup, hold_back, promote
 from tests.support.waiting import eventually
 from tests.support.wal import BARRIER, crash, wal_writer_suspended
 
-_ACCOUNTS = "CREATE TABLE public.accounts (key text PRIMARY KEY, version bigint NOT NULL, balance bigint NOT NULL)"
+_PRODUCER_TABLES = """
+    CREATE TABLE public.accounts (
+        key text PRIMARY KEY, version bigint NOT NULL, balance bigint NOT NULL, credit_limit bigint
+    );
+    CREATE TABLE public.journal (event_id uuid, type text, key text, version bigint, amount bigint)
+"""
 _TERMINATE_CLIENTS = """
     SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
     WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'
@@ -54,7 +60,7 @@ class Database:
     Attributes:
         url: Connection URL for relays, consumers and writers.
         server: The current primary.
-        switches: Number of times that another server became the primary.
+        switches: Number of times that another server became the primary, or the outbox was rewritten.
         loss_windows: `time.monotonic` intervals in which commits did not reach the next primary.
     """
 
@@ -71,7 +77,7 @@ class Database:
             connection.execute(TABLES)
             if not separate:
                 schemas.upgrade(self.server.url, "outbox")
-                connection.execute(_ACCOUNTS)
+                connection.execute(_PRODUCER_TABLES)
                 connection.execute(
                     "INSERT INTO public.accounts SELECT 'k' || i, 0, 0 FROM generate_series(0, %s - 1) i", (keys,)
                 )
@@ -80,6 +86,7 @@ class Database:
         self._pooler = self._stack.enter_context(Bouncer(self.url, pool_size=30)) if pooled else None
         if self._pooler:
             self.url = self._pooler.through(self.url)
+        self._copied_at: dict[PostgresServer, float] = {}
         self.switches = 0
         self.loss_windows: list[tuple[float, float]] = []
 
@@ -89,6 +96,15 @@ class Database:
     def connect(self) -> psycopg.Connection[tuple[object, ...]]:
         """Connect in autocommit mode, bypassing the proxy."""
         return psycopg.connect(self.server.url, autocommit=True)
+
+    def rows(self, query: str, *parameters: object) -> list[tuple[Any, ...]]:
+        with self.connect() as connection:
+            return connection.execute(query, parameters or None).fetchall()
+
+    def dead_letters(self, consumer: str, *reasons: str) -> set[str]:
+        """Return the event IDs of a consumer's dead letters that have one of the reasons."""
+        query = "SELECT event_id::text FROM public.dead_letters WHERE consumer = %s AND reason = ANY (%s)"
+        return {event_id for (event_id,) in self.rows(query, consumer, list(reasons))}
 
     def faults(self) -> dict[str, Fault]:
         return {
@@ -154,20 +170,28 @@ class Database:
             query = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
             eventually(lambda: connection.execute(query).fetchone() == (1,), 60, "the standby is synchronous")
         time.sleep(self._rng.uniform(0.2, 1))
-        self._promote(standby)
+        self.fail_over_to(standby)
 
     def _fail_over_lagging(self) -> None:
+        with self.lagging_standby() as standby:
+            time.sleep(self._rng.uniform(0.2, 1))
+            self.fail_over_to(standby)
+
+    @contextmanager
+    def lagging_standby(self) -> Iterator[PostgresServer]:
+        """Yield a standby that receives no further commits. It must become the primary during the block."""
         standby = self._standby()
         begin = time.monotonic()
         hold_back(self.server, standby)
-        time.sleep(self._rng.uniform(0.2, 1))
-        self._promote(standby)
-        self.loss_windows.append((begin, time.monotonic()))
+        try:
+            yield standby
+        finally:
+            self.loss_windows.append((begin, time.monotonic()))
 
     def _standby(self) -> PostgresServer:
         return self._start(base_backup(self.server, self._binaries, next(self._backups)))
 
-    def _promote(self, standby: PostgresServer) -> None:
+    def fail_over_to(self, standby: PostgresServer) -> None:
         self.server.kill()
         promote(standby)
         self.switch_to(standby)
@@ -181,6 +205,7 @@ class Database:
 
     def copy(self, method: CopyMethod) -> PostgresServer:
         """Start a server with a writable copy of the database."""
+        begin = time.monotonic()
         if method is CopyMethod.DUMP:
             copy = self._start(None)
             dump = [self._binaries / "pg_dump", "--format=custom", self.server.url]
@@ -193,6 +218,7 @@ class Database:
         else:
             copy = self._standby()
             promote(copy)
+        self._copied_at[copy] = begin
         return copy
 
     @contextmanager
@@ -211,6 +237,11 @@ class Database:
         self._proxy.redirect(port_of(server.url))
         self.server = server
         self.switches += 1
+
+    def revert_to(self, backup: PostgresServer) -> None:
+        """Switch to a server that `copy` returned earlier, losing the commits since."""
+        self.switch_to(backup)
+        self.loss_windows.append((self._copied_at[backup], time.monotonic()))
 
     @contextmanager
     def disconnected(self) -> Iterator[None]:

@@ -18,7 +18,9 @@ TABLES = """
     CREATE TABLE public.effects (
         number bigint GENERATED ALWAYS AS IDENTITY, event_id uuid, type text, key text, version bigint, amount bigint
     );
-    CREATE TABLE public.balances (key text PRIMARY KEY, amount bigint)
+    CREATE TABLE public.balances (key text PRIMARY KEY, amount bigint);
+    CREATE TABLE public.limits (key text PRIMARY KEY, amount bigint, event_id uuid);
+    CREATE TABLE public.late_effects (consumer text, event_id uuid)
 """
 
 #: Fraction of handler calls that fail after writing their effect.
@@ -70,7 +72,15 @@ def record_effect(event: Envelope, session: Session) -> None:
 
 
 def limit(event: Envelope, session: Session) -> None:
+    """Maintain a projection of `accounts.credit_limit`."""
     record_effect(event, session)
+    session.execute(
+        text(
+            "INSERT INTO public.limits VALUES (:key, :amount, :id) "
+            "ON CONFLICT (key) DO UPDATE SET amount = excluded.amount, event_id = excluded.event_id"
+        ),
+        {"key": event.key, "amount": event.payload["amount"], "id": event.id},
+    )
     fail_randomly()
 
 
@@ -85,3 +95,12 @@ def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> C
 #: `ledger` shares the producer's database, and `billing` has its own.
 ledger, billing = consumer("ledger"), consumer("billing")
 ordered_ledger = consumer("ledger", credit_in_two_steps, Order.KEY)
+#: Joins after events have been trimmed, each time under a new name.
+late = Consumer(os.environ.get("SOAK_CONSUMER", "late"), topics=[TOPIC])
+
+
+@late.on("credited")
+@late.on(LATEST)
+def record_late_effect(event: Envelope, session: Session) -> None:
+    values = {"consumer": late.name, "id": event.id}
+    session.execute(text("INSERT INTO public.late_effects VALUES (:consumer, :id)"), values)

@@ -9,19 +9,18 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import redis
 
-from tests.faults.soak.servers import Servers
+from tests.faults.soak.servers import UNAVAILABLE, Servers
 from tests.proof.history import Event
 from tests.support.relay_harness import seen
 
 #: Read timeout. Short, because faults wait for the reader's lock.
 _TIMEOUT_SECONDS = 2.0
-#: Errors raised while a stream's server is unavailable.
-_UNAVAILABLE = (redis.RedisError, OSError, LookupError, ValueError)
 
 
 class StreamRecorder:
@@ -65,6 +64,12 @@ class StreamRecorder:
             if isinstance(entries, list):
                 self._record(stream, entries)
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Read and acknowledge nothing during the block, which keeps the relay from trimming new entries."""
+        with self._lock:
+            yield
+
     def check(self) -> None:
         """Raise the error that stopped the reader, if any."""
         if self._failure:
@@ -83,12 +88,12 @@ class StreamRecorder:
                                 clients[stream] = self._servers.client(stream, _TIMEOUT_SECONDS)
                             found |= self._read(clients[stream], stream, "0" if stream in behind else ">")
                             behind.discard(stream)
-                        except _UNAVAILABLE as error:
+                        except UNAVAILABLE as error:
                             behind.add(stream)
                             if client := clients.pop(stream, None):
                                 client.close()
                             if "NOGROUP" in str(error):
-                                with suppress(*_UNAVAILABLE), self._servers.client(stream) as client:
+                                with suppress(*UNAVAILABLE), self._servers.client(stream) as client:
                                     client.xgroup_create(stream, self.group, "0", mkstream=True)
                 if not found:
                     time.sleep(0.05)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 import tempfile
 import time
 from collections import Counter
@@ -17,18 +16,17 @@ import psycopg
 
 from outbox import Event, record
 from outbox.embedded import PostgresServer
+from tests.faults.soak.alarms import REFUSAL
 from tests.faults.soak.database import CopyMethod, Database
-from tests.faults.soak.invariants import wait_until_processed
+from tests.faults.soak.invariants import committed_events, wait_until_processed
 from tests.faults.soak.network import Fault
 from tests.faults.soak.processes import Process
-from tests.support.relay_harness import TOPIC, recorded
+from tests.faults.soak.servers import UNAVAILABLE
+from tests.support.relay_harness import TOPIC
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from tests.faults.soak.run import Soak
-
-#: Matches the log line of a relay or consumer that was refused because its database is a copy.
-REFUSAL = re.compile(r"^.*action=(?:copy|relay)_refused\b.*$", re.MULTILINE)
 
 RESTORED_STOPPED = "consumer database restored, workers stopped"
 RESTORED_RUNNING = "consumer database restored, workers running"
@@ -71,7 +69,7 @@ class Restores:
             RESTORED_RUNNING: partial(self._restore_consumer, stopped=False),
             RESTORED_WITH_FLUSH: lambda: self._restore_consumer(stopped=self._rng.random() < 0.5, flush=True),
             CONSUMER_MOVED: self._move_consumer,
-            OUTBOX_MOVED: self._move_outbox,
+            OUTBOX_MOVED: self.move_outbox,
             OUTBOX_RESTORED: self._restore_outbox,
             CONSUMER_ON_COPY: self._start_consumer_on_copy,
             RELAY_ON_COPY: self._start_relay_on_copy,
@@ -82,13 +80,13 @@ class Restores:
     def _restore_consumer(self, *, stopped: bool, flush: bool = False) -> None:
         """Replace the separate database with a backup that lacks acknowledged events. Do not wait for the repair."""
         backup = self._separate.copy(self._rng.choice(list(CopyMethod)))
-        self._wait_for_progress()
+        self.wait_for_progress()
         time.sleep(self._rng.uniform(0, 1.5))  # sometimes lets the relay trim what the backup lacks
         with ExitStack() as stack:
             if stopped:
                 stack.enter_context(self._soak.consumers["billing"].stopped())
             self.facts[LOST_ROWS] += _ledger_rows(self._separate.server) - _ledger_rows(backup)
-            steps = [partial(self._separate.switch_to, backup)]
+            steps = [partial(self._separate.revert_to, backup)]
             if flush:
                 steps.append(partial(self._soak.servers.flush_all, self._soak.recorder))
             for step in self._rng.sample(steps, len(steps)):
@@ -98,29 +96,28 @@ class Restores:
         with self._separate.disconnected():
             self._separate.switch_to(self._separate.copy(CopyMethod.DUMP))
 
-    def _move_outbox(self) -> None:
+    def move_outbox(self) -> None:
         with self._new_epoch(), self._outbox.disconnected():
             self._outbox.switch_to(self._outbox.copy(CopyMethod.DUMP))
 
+    def rewrite_outbox(self) -> None:
+        """Give the batches new row versions, as pg_repack does, and restart the relays, which adopt the outbox."""
+        with self._new_epoch(), self._soak.relays.stopped(), self._outbox.connect() as connection:
+            connection.execute("UPDATE public.outbox_batch SET seq = seq")
+            self._outbox.switches += 1
+
     def _restore_outbox(self) -> None:
         with self._new_epoch():
-            begin = time.monotonic()
             backup = self._outbox.copy(CopyMethod.DUMP)
-            self._wait_for_progress()
-            self._outbox.switch_to(backup)
-            self._outbox.loss_windows.append((begin, time.monotonic()))
+            self.wait_for_progress()
+            self._outbox.revert_to(backup)
 
     @contextmanager
     def _new_epoch(self) -> Iterator[None]:
         """Surround a fault after which the relay republishes every event, which would conceal earlier losses."""
-        self._wait_for_progress()
-        with self._outbox.connect() as connection:
-            events = recorded(connection)
-        for name, database in self._soak.databases.items():
-            with _recovery():
-                wait_until_processed(name, database, events, self._soak.stall_seconds)
+        self.wait_for_recovery()
         yield
-        self._wait_for_progress()  # otherwise the next failover could share this fault's epoch
+        self.wait_for_progress()  # otherwise the next failover could share this fault's epoch
 
     # --- copies ---
 
@@ -143,22 +140,36 @@ class Restores:
     @contextmanager
     def _staging(self, production: Database, method: CopyMethod) -> Iterator[tuple[PostgresServer, Path]]:
         """Yield a copy that production has advanced beyond, and a log file."""
-        self._wait_for_progress()
+        self.wait_for_progress()
         with production.temporary_copy(method) as staging, tempfile.NamedTemporaryFile() as log:
-            self._wait_for_progress()
+            self.wait_for_progress()
             yield staging, Path(log.name)
 
     def _expect_refusal(self, process: Process, log: Path, subject: str) -> None:
         try:
-            self._expect(lambda: REFUSAL.search(log.read_text()), f"{subject} on a copy is refused")
-            self._wait_for_progress()
+            self.expect(lambda: REFUSAL.search(log.read_text()), f"{subject} on a copy is refused")
+            self.wait_for_progress()
         finally:
             process.kill()
             process.wait()
 
     # --- waiting ---
 
-    def _wait_for_progress(self) -> None:
+    def wait_for_recovery(self) -> None:
+        """Wait until the consumers have processed all earlier events and a new one, then check the alarms."""
+        self.wait_for_progress()
+        self.wait_until_processed()
+        self._soak.alarms.check()
+
+    def wait_until_processed(self) -> None:
+        """Wait until every consumer has processed the events committed so far."""
+        with self._outbox.connect() as connection:
+            events = committed_events(connection)
+        for name, database in self._soak.databases.items():
+            with _recovery():
+                wait_until_processed(name, database, events, self._soak.stall_seconds)
+
+    def wait_for_progress(self) -> None:
         """Wait until every consumer has processed an event that was committed after this call.
 
         New events wait for a backfill or a backlog, so each page or new ledger row restarts the time limit.
@@ -182,11 +193,11 @@ class Restores:
             with database.connect() as connection:
                 while not processed(connection, name):
                     before = position(connection)
-                    self._expect(partial(advanced, connection, name, before), f"{name} processes a new event")
+                    self.expect(partial(advanced, connection, name, before), f"{name} processes a new event")
 
-    def _expect(self, condition: Callable[[], object], message: str) -> None:
+    def expect(self, condition: Callable[[], object], message: str) -> None:
         with _recovery():
-            eventually(condition, self._soak.stall_seconds, message)
+            eventually(condition, self._soak.stall_seconds, message, ignoring=UNAVAILABLE)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
+import subprocess
 import sys
 import tempfile
 import threading
@@ -20,12 +21,14 @@ from typing import Self
 import redis
 
 from outbox.embedded import redis_servers
+from tests.faults.soak.alarms import Alarms
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants
 from tests.faults.soak.network import Fault
 from tests.faults.soak.processes import Deployment, Process
 from tests.faults.soak.recorder import StreamRecorder
-from tests.faults.soak.restores import REFUSAL, RecoveryError, Restores
+from tests.faults.soak.restores import RecoveryError, Restores
+from tests.faults.soak.scenarios import Scenarios
 from tests.faults.soak.servers import Servers
 from tests.faults.soak.topologies import Clustered, Sentinels, Single
 from tests.faults.soak.writers import KEYS, Writers
@@ -38,7 +41,10 @@ WRITERS = 6
 MAX_RARE_FAULTS = 2
 #: Tally keys: a fault, and the number of commits that it destroyed.
 BEFORE_BARRIER, LOST_COMMITS = "PostgreSQL killed before a barrier", "commits lost before a barrier"
+FALSE_ALARMS = "false alarms"
 _BARRIER_ATTEMPTS = 10
+#: Exit code of `consumer reconcile` if it found missing or extra events.
+_DIFFERENCES = 3
 #: Settings of every process. Short intervals let each fault take effect before the next one.
 _ENVIRONMENT = {
     "OUTBOX_BATCH_ROWS": "50",
@@ -80,7 +86,7 @@ class Soak:
         databases, consumers: Each consumer's database and processes by its name. "ledger" shares the outbox's database.
     """
 
-    #: Also run the consumer "billing" on a separate server, which the faults in `restores` need.
+    #: Also run the consumer "billing" on a separate server, which the faults in `restores` and `scenarios` need.
     separate_database = True
     consumer_processes = 2
     writers: Writers
@@ -113,19 +119,20 @@ class Soak:
                 self.databases["billing"] = Database(self._random, KEYS, name=postgres, pooled=pooled, separate=True)
                 stack.callback(self.databases["billing"].close)
             self._restores = Restores(self, self._random) if self.separate_database else None
+            self._scenarios = Scenarios(self, self._restores, self._random) if self._restores else None
             self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
             self._log.touch()
-            self._log_start = self._log.stat().st_size  # earlier slices share the file
+            self.alarms = Alarms(self, self._log)
             self.servers = KINDS[kind](redis_servers()[server], self._random)
             stack.callback(self.servers.close)
             self.recorder = StreamRecorder(self.servers)
             stack.callback(self.recorder.close)
             # The harness's Redis client is unused, so pass a placeholder.
             self.harness = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
-            self.relays = Deployment(partial(self.start_relay, self.database.url, self._log), self._random)
+            self.relays = Deployment(partial(self.start_relay, self.database.url), self._random)
             self.consumers = {
                 name: Deployment(
-                    partial(self.start_consumer, name, database.url, self._log), self._random, self.consumer_processes
+                    partial(self.start_consumer, name, database.url), self._random, self.consumer_processes
                 )
                 for name, database in self.databases.items()
             }
@@ -143,13 +150,27 @@ class Soak:
     def deployments(self) -> list[Deployment]:
         return [self.relays, *self.consumers.values()]
 
-    def start_relay(self, database_url: str, log: Path) -> Process:
+    def start_relay(self, database_url: str, log: Path | None = None) -> Process:
         return self._start(self._relay_command(), database_url, log)
 
-    def start_consumer(self, name: str, database_url: str, log: Path) -> Process:
+    def start_consumer(self, name: str, database_url: str, log: Path | None = None, attribute: str = "") -> Process:
+        """Start a consumer process. `attribute` names its object in `handlers`, if that differs from `name`."""
         environment = {"SOAK_CONSUMER": name, "CONSUMER_CONCURRENCY": str(self._concurrency)}
         environment |= {"SOAK_DRIVER": next(self._drivers), "SOAK_POOLED": "1" * self._pooled}
-        return self._start(self._consumer_command(name), database_url, log, **environment)
+        return self._start(self._consumer_command(attribute or name), database_url, log, **environment)
+
+    def command(self, *command: str, consumer: str = "ledger", success: int = 0) -> str:
+        """Run an operator's command on a consumer's database and return its output. Raises CalledProcessError."""
+        url, outbox_url = self.databases[consumer].server.url, self.database.server.url
+        with tempfile.NamedTemporaryFile("r") as output:
+            code = self._start(command, url, Path(output.name), OUTBOX_DATABASE_URL=outbox_url).wait(60)
+            if code != success:
+                raise subprocess.CalledProcessError(code, (*command, output.read()))
+            return output.read()
+
+    def _repair(self, name: str) -> None:
+        target = f"tests.faults.soak.handlers:{name}"
+        self.command("consumer", "reconcile", target, "--repair", "--grace=0", consumer=name, success=_DIFFERENCES)
 
     def _relay_command(self) -> Sequence[str]:
         return "outbox", "relay"
@@ -157,15 +178,15 @@ class Soak:
     def _consumer_command(self, name: str) -> Sequence[str]:
         return "consumer", "run", f"tests.faults.soak.handlers:{name}"
 
-    def _start(self, command: Sequence[str], database_url: str, log: Path, **environment: str) -> Process:
+    def _start(self, command: Sequence[str], database_url: str, log: Path | None, **environment: str) -> Process:
         environment |= {"DATABASE_URL": database_url, "OUTBOX_LANES": f"{TOPIC}={self.servers.lanes}"}
-        return self.harness.start(*command, log=log, **(_ENVIRONMENT | environment))
+        return self.harness.start(*command, log=log or self._log, **(_ENVIRONMENT | environment))
 
     # --- faults ---
 
     def faults(self) -> dict[str, Fault]:
         """Return the process, PostgreSQL and Redis faults by their tally key."""
-        of_servers = self.servers.faults(self.recorder, self._groups)
+        of_servers = self.servers.faults(self.recorder, self.groups)
         return {
             "relays killed": self.relays.kill_one,
             "relays paused": self.relays.pause_one,
@@ -178,10 +199,14 @@ class Soak:
             **self.database.rare_faults(),
             **({"consumer database killed": self.databases["billing"].kill} if self.separate_database else {}),
             **(self._restores.faults() if self._restores else {}),
+            **self._scenario_faults(),
             **of_servers,
             "entries deleted unread": lambda: self._unread(of_servers["external deletions"]),
             "streams deleted unread": lambda: self._unread(of_servers["streams deleted with their markers"]),
         }
+
+    def _scenario_faults(self) -> dict[str, Fault]:
+        return self._scenarios.faults() if self._scenarios else {}
 
     def _on_consumers(self, fault: Callable[[Deployment], None]) -> None:
         for consumers in self.consumers.values():
@@ -242,23 +267,23 @@ class Soak:
         return all(map(self.servers.node, self.servers.streams))
 
     @property
-    def _groups(self) -> list[str]:
+    def groups(self) -> list[str]:
         return [*self.consumers, self.recorder.group]
 
     def _groups_exist(self) -> bool:
         for stream in self.servers.streams:
             with self.servers.client(stream) as client:
-                if len(client.xinfo_groups(stream)) < len(self._groups):
+                if len(client.xinfo_groups(stream)) < len(self.groups):
                     return False
         return True
 
     def _groups_are_known(self) -> bool:
         with self.database.connect() as db:
             query = "SELECT count(*) FROM public.outbox_group WHERE name = ANY (%s)"
-            return db.execute(query, (self._groups,)).fetchone() == (len(self._groups) * len(self.servers.streams),)
+            return db.execute(query, (self.groups,)).fetchone() == (len(self.groups) * len(self.servers.streams),)
 
     def _inject_faults(self, seconds: float, max_pause_seconds: float) -> None:
-        faults, rare = self.faults(), self.database.rare_faults()
+        faults, rare = self.faults(), self.database.rare_faults() | self._scenario_faults()
         begin, names = time.monotonic(), list(faults)
         while names:
             self._random.shuffle(names)
@@ -297,15 +322,19 @@ class Soak:
 
     def _check(self) -> None:
         """Wait for the system to settle, then assert every invariant."""
-        found = Invariants(self.databases, self.servers, self.recorder, self.writers, self.stall_seconds)
+        found = Invariants(self.databases, self.servers, self.recorder, self.writers, self.stall_seconds, self._repair)
         self.tally.update(found.facts)
         self.tally.update(self._restores.facts if self._restores else {})
+        self.tally.update(self._scenarios.facts if self._scenarios else {})
         self.tally[LOST_COMMITS] = self._lost_commits
         violations = self._failed_recoveries + found.violations + self._further_violations()
         for deployment in self.deployments:
             deployment.check_running()
             violations += deployment.unexpected_exits
-        # Processes on copies have their own logs, so every refusal in this one is false.
-        if refusals := REFUSAL.findall(self._log.read_bytes()[self._log_start :].decode(errors="replace")):
-            violations.append(f"{len(refusals)} false refusals, such as: {refusals[0]}")
+        self.alarms.check()
+        self.tally[FALSE_ALARMS] = len(self.alarms.false)
+        if self.alarms.false:
+            violations.append(
+                f"{len(self.alarms.false)} false alarms, such as:\n  " + "\n  ".join(self.alarms.false[:5])
+            )
         assert not violations, "\n".join(violations)

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 #: Command timeout. Generous, because a failure to restore a setting would make a fault permanent.
 _SECONDS = 20.0
+#: Errors raised while a stream's server is unavailable.
+UNAVAILABLE = (redis.RedisError, OSError, LookupError, ValueError)
 
 
 class Servers(ABC):
@@ -49,6 +51,10 @@ class Servers(ABC):
     @abstractmethod
     def own_faults(self) -> dict[str, Fault]:
         """Return the faults specific to this topology."""
+
+    @abstractmethod
+    def _wait_until_healthy(self) -> None:
+        """Wait until replication is restored, so that another failover is possible."""
 
     def client(self, stream: str, timeout_seconds: float = _SECONDS) -> redis.Redis:
         return self._connect(self.node(stream), timeout_seconds)
@@ -106,6 +112,14 @@ class Servers(ABC):
         """Flush every primary that holds a stream."""
         for server in {self.node(stream) for stream in self.streams}:
             self._flush(server, recorder)
+
+    def restart_with_data(self) -> None:
+        """Restart every primary that holds a stream, losing nothing."""
+        for server in {self.node(stream) for stream in self.streams}:
+            self._command(server, "CONFIG", "SET", "save", "3600 1")  # saves at shutdown; the restart resets it
+            server.restart()
+            self._wait_until_healthy()
+            (server.data_dir / "data/dump.rdb").unlink(missing_ok=True)  # other faults expect an empty restart
 
     def _flush(self, server: ValkeyServer, recorder: StreamRecorder) -> None:
         for stream in self.streams:

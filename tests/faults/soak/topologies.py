@@ -116,6 +116,9 @@ class Single(Servers):
         errors = (redis.BusyLoadingError,)  # still loading the primary's snapshot
         eventually(lambda: self._command(self.replica, *command), 60, "the replica accepts REPLICAOF", ignoring=errors)
 
+    def _wait_until_healthy(self) -> None:
+        self._replicate()
+
     def _fail_over(self) -> None:
         """Promote a lagging replica and demote the primary."""
         self.replica.pause()
@@ -170,8 +173,6 @@ class Sentinels(Servers):
         sentinel.resume()
 
     def _wait_until_healthy(self) -> None:
-        """Wait until replication is restored, so that another failover is possible."""
-
         def replicates() -> bool:
             primary = self._watched.primary()
             (other,) = (server for server in self._watched.servers if server is not primary)
