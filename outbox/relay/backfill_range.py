@@ -75,10 +75,8 @@ class BackfillRange:
         self.is_published = stream.seq <= max(finished, self._state.marker.seq if self._state.marker else 0)
         acked, started = self._group_progress() or (0, newest)
         self.through = max(finished, min(started, newest))
-        # The numbers of an unknown position belong to another history of the outbox.
-        known = (each for each in (request.after, request.start) if self._is_known_position(each))
-        self._position = next(known, None) if request.after else None
-        self.after = int(self._position.partition("/")[0]) if self._position else 0
+        self._position = self._starting_position()
+        self.after = _number(self._position) if self._position else 0
         if request.mode == "count":
             others = min((seq for name, seq in stream.acked.items() if name != self.consumer), default=0)
             self.through = others if request.through is None else request.through
@@ -94,6 +92,19 @@ class BackfillRange:
         # Retention deletes only batches that the group has finished.
         if self.after < finished and self.after + 1 < oldest:
             self._record_expiry(finished if finished < oldest else 0)
+
+    def _starting_position(self) -> str | None:
+        """Return the requested position, or an earlier one if its numbers belong to another history of the outbox."""
+        after, start = self.request.after, self.request.start
+        if not after or self._is_known_position(after):
+            return after or None
+        known = [start] if start and self._is_known_position(start) else []
+        # A consumer that reached a lost batch has finished the batches that both histories share.
+        if _POSITION.fullmatch(after) and (
+            shared := self._batches.end_of_first_epoch(self._connection, _number(after))
+        ):
+            known.append(_position(shared.seq, shared))
+        return max(known, key=_number, default=None)
 
     def _record_expiry(self, finished: int) -> None:
         """Record that the range has expired events. `finished` is a batch among them that the group finished, or 0.
@@ -200,3 +211,7 @@ class BackfillRange:
 def _position(after: int, basis: Batch) -> str:
     """Return the position after a batch. `basis` is that batch or a later one, and identifies the outbox's history."""
     return f"{after}/{Marker(0, basis.seq, basis.token).label}"
+
+
+def _number(position: str) -> int:
+    return int(position.partition("/")[0])

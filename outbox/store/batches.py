@@ -103,6 +103,24 @@ class BatchQueries:
         """The newest batch, or None in a moved outbox, whose snapshots are invalid until it is adopted."""
         return None if moves.locate(connection, self._sql.schema).moved else self.newest(connection)
 
+    def end_of_first_epoch(self, connection: Connection, seq: int) -> Batch | None:
+        """Return the last batch of the oldest retained epoch, if that epoch ended at or before batch `seq`.
+
+        No failover since then has lost an earlier batch. Scans outbox_batch_pkey backwards from `seq`.
+        """
+        query = self._sql("""
+            WITH oldest AS (SELECT seq, epoch FROM {outbox_batch} ORDER BY seq LIMIT 1)
+            SELECT {batch} FROM oldest, (
+                SELECT * FROM {outbox_batch} WHERE seq <= %s AND epoch = (SELECT epoch FROM oldest)
+                ORDER BY seq DESC LIMIT 1) AS b
+            WHERE EXISTS (SELECT FROM {outbox_epoch} WHERE epoch > b.epoch)
+              AND NOT EXISTS (SELECT FROM {outbox_batch} WHERE seq = b.seq + 1 AND epoch = b.epoch)
+              -- Before outbox_0011, an adoption numbered the batches from 1 again.
+              AND NOT EXISTS (SELECT FROM {outbox_epoch} WHERE epoch = b.epoch AND adopted AND oldest.seq = 1)
+        """)
+        row = connection.execute(query, (seq,)).fetchone()
+        return Batch(*row) if row else None
+
     def oldest_seq(self, connection: Connection) -> int | None:
         """Return the oldest retained batch number. Uses outbox_batch_pkey."""
         row = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}")).fetchone()

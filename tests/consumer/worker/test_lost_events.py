@@ -11,6 +11,7 @@ import pytest
 
 from consumer import Consumer, Order, Reject, Retry
 from consumer.ledger import Operations, Selection
+from consumer.ledger.gaps import Gaps
 from consumer.ledger.lost_events import LostEvents
 from consumer.operations import dead_letters
 from consumer.operations.lost_versions import repair_lost_version
@@ -343,6 +344,29 @@ def test_outbox_that_is_too_large_to_scan(failover, monkeypatch, caplog, has_rep
     failover.fail_over()
     assert [each.ids for each in records(caplog, "events_lost")] == [[] if has_replay else lost]
     assert failover.outbox.redis.xlen(failover.outbox.key() + ":lost") == (0 if has_replay else 1)
+
+
+def test_backfill_from_a_lost_position_begins_at_the_failover(failover):
+    worker, _ = begin(failover, Order.ANY)
+    failover.publish(Order.ANY, 2)
+    failover.back_up()
+    failover.publish(Order.ANY, 3)
+    failover.run(worker)
+    lost = failover.outbox.one("SELECT '3/3:' || left(token::text, 8) FROM outbox_batch WHERE seq = 3")
+    failover.fail_over()
+    later = failover.publish(Order.ANY, 3) + failover.publish(Order.ANY, 4)
+    failover.run(worker)
+    failover.outbox.db.execute("DELETE FROM outbox_batch WHERE seq = 1")  # retention
+    Gaps("ledger").open(failover.own.db, TOPIC, lost, "restored")
+
+    def is_backfilled():
+        advance_clock(worker, 10)
+        worker.run_once()
+        drain(failover.relay)
+        return ("pending",) not in failover.own.db.execute("SELECT state FROM consumer_gaps").fetchall()
+
+    eventually(is_backfilled)
+    assert (failover.own.gaps(), failover.outbox.ids(f"{TOPIC}:@ledger")) == ([], later)
 
 
 def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):

@@ -227,7 +227,7 @@ def test_relay_publishes_without_partition_privileges(
         with caplog.at_level(logging.WARNING):
             assert drain(relay) == Counts(sealed=5, published=5)
             relay.run_once()
-        assert [r.action for r in caplog.records if hasattr(r, "action")] == ["partitions_denied"]  # type: ignore[attr-defined]
+        assert [r.action for r in caplog.records if hasattr(r, "action")] == ["partitions_denied", "retention_denied"]
         relay.close()
     finally:
         harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
