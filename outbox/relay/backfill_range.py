@@ -100,9 +100,8 @@ class BackfillRange:
             return after or None
         known = [start] if start and self._is_known_position(start) else []
         # A consumer that reached a lost batch has finished the batches that both histories share.
-        if _POSITION.fullmatch(after) and (
-            shared := self._batches.end_of_first_epoch(self._connection, _number(after))
-        ):
+        shared = _POSITION.fullmatch(after) and self._batches.end_of_first_epoch(self._connection, _number(after))
+        if shared:
             known.append(_position(shared.seq, shared))
         return max(known, key=_number, default=None)
 

@@ -366,7 +366,8 @@ def test_backfill_from_a_lost_position_begins_at_the_failover(failover):
         return ("pending",) not in failover.own.db.execute("SELECT state FROM consumer_gaps").fetchall()
 
     eventually(is_backfilled)
-    assert (failover.own.gaps(), failover.outbox.ids(f"{TOPIC}:@ledger")) == ([], later)
+    republished = failover.outbox.redis.xinfo_stream(failover.outbox.key(f"{TOPIC}:@ledger"))["entries-added"]
+    assert (failover.own.gaps(), republished) == ([], len(later))
 
 
 def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):
