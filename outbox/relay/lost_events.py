@@ -134,7 +134,9 @@ class LostEventFinder:
         batches = self._context.store.batches
         following = batches.of_stream(connection, name, tail.after, 1)
         first = following[0][0] if following else batches.newest(connection)
-        return None if first is None or tail.has_replay else self._search(connection, tail.ids, first.prev)
+        if first is None or first.prev == BEGINNING or tail.has_replay:
+            return None
+        return self._search(connection, tail.ids, first.prev)
 
     def _search(self, connection: Connection, ids: list[uuid.UUID], after: str) -> set[uuid.UUID] | None:
         try:
