@@ -19,14 +19,14 @@ _SOURCES = {
         "maintenance retention trimming lease succession backfill backfill_range"
     ),
     "outbox/store/{}.py": (
-        "windows batches epochs events groups inserts moves pauses retention statements status leases"
+        "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
     ),
     "consumer/ledger/{}.py": (
         "processed versions retries dead_letters retention actions operations selection session statements "
-        "checkpoints gaps"
+        "checkpoints gaps lost_events"
     ),
     "consumer/worker/{}.py": "deliveries renewal",
-    "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill",
+    "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
     "consumer/processing/{}.py": "runner transactions bookkeeping planning outcomes processor pipeline",
     "outbox/transport/queue/{}.lua": (
         "queue queue_publish queue_claim queue_settle queue_hold queue_group queue_inspect"
