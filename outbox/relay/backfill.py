@@ -58,7 +58,7 @@ class BackfillServer:
                 self._full_poll.trigger()
                 break
             try:
-                self._serve(self._channel, consumer, stream, requests[consumer, stream], until)
+                self._serve(self._channel, consumer, stream, requests[consumer, stream])
             except TransportError as error:  # the consumer repeats its request
                 self._log_failure(consumer, stream, error)
             self._context.heartbeat.record_progress()
@@ -74,9 +74,7 @@ class BackfillServer:
             return sorted({stream for (_, stream), at in self._served_at.items() if at > since})
         return []
 
-    def _serve(
-        self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest, until: float
-    ) -> None:
+    def _serve(self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest) -> None:
         if is_other_outbox(self._context.transport.owners([stream])[stream], self._epochs.identity):
             return
         if not channel.take(consumer, stream) or channel.reply_to(consumer, stream, request.id):
@@ -88,17 +86,17 @@ class BackfillServer:
         if request.mode == "count":
             reply: BackfillReply | None = span.count()
         elif request.mode == "list":
-            reply = self._list(channel, span, until)
+            reply = self._list(channel, span)
         else:
-            reply = None if is_queue(stream) else self._publish(span, until)
+            reply = None if is_queue(stream) else self._publish(span)
         if reply is not None:
             channel.reply(consumer, stream, reply)
 
-    def _list(self, channel: BackfillChannel, span: BackfillRange, until: float) -> BackfillReply | None:
+    def _list(self, channel: BackfillChannel, span: BackfillRange) -> BackfillReply | None:
         """List a page of the events that the group has acknowledged."""
         listed, entries, size = [], list[dict[bytes, bytes]](), 0
         wanted = set(map(str, span.request.wanted))
-        for rows in span.page(span.listable, _PAGE_EVENTS, None, until):
+        for rows in span.page(span.listable, _PAGE_EVENTS, None):
             queued = self._unfinished_jobs(channel, span, rows) if is_queue(span.stream) else set()
             if queued is None:
                 return None
@@ -124,7 +122,7 @@ class BackfillServer:
         found |= channel.outstanding(span.stream, [row[1] for row in rows])
         return found if span.is_published or found.issuperset(scheduled) else None
 
-    def _publish(self, span: BackfillRange, until: float) -> BackfillReply | None:
+    def _publish(self, span: BackfillRange) -> BackfillReply | None:
         """Publish a page to the consumer's replay stream, unless a backpressure limit is reached."""
         transport, settings = self._context.transport, self._context.settings
         target = replay_stream(topic_of(span.stream), span.consumer)
@@ -133,7 +131,7 @@ class BackfillServer:
         if capacity <= 0 or (transport.memory_share() or 0) > settings.max_memory_share:
             return None
         marker, restart, published = state.marker, bool(state.missing), False
-        for rows in span.page(span.through, capacity, _PAGE_BATCHES * settings.batch_bytes, until):
+        for rows in span.page(span.through, capacity, _PAGE_BATCHES * settings.batch_bytes):
             for start in range(0, len(rows), _PART_EVENTS):
                 marker = self._append(target, marker, rows[start : start + _PART_EVENTS], restart)
                 restart, published = False, True

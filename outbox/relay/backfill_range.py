@@ -141,9 +141,10 @@ class BackfillRange:
         state = self._context.transport.inspect(self.stream)
         return state.marker == self._state.marker and not state.missing
 
-    def page(self, last: int, events: int, size_bytes: int | None, until: float) -> Iterator[list[Row]]:
+    def page(self, last: int, events: int, size_bytes: int | None) -> Iterator[list[Row]]:
         """Yield the rows of each batch up to `last` and advance `after`. Stop at a limit, but not before the first."""
-        full = False
+        # The slice starts here: on slow servers, resolving the range could use it up and leave one batch per page.
+        full, until = False, self._context.slice_deadline()
         while batches := self._batches.of_stream(self._connection, self.stream, self.after, 64):
             for batch, share in batches:
                 if full or batch.seq > last:

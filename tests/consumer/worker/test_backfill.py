@@ -7,6 +7,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from outbox.operations.consumer_status import stored_consumers
 from outbox.operations.problems import consumer_problems
 from outbox.operations.replay import Selection, replay
 from outbox.operations.trace import trace
+from outbox.relay.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.telemetry import OpenGaps
 from outbox.transport import MemoryTransport, Router, streams_of
@@ -455,3 +457,20 @@ def test_slower_of_two_first_consumers_skips_nothing(site: BackfillHarness, capl
 
     site.run_until(is_finished)
     assert not warnings(caplog)
+
+
+def test_slow_preparation_does_not_shorten_a_page(site, monkeypatch):
+    ids = [site.write()[0] for _ in range(4)]
+    site.start_relay(batch_rows=1)
+    site.deliver(0)
+    site.lose(ids)
+    pages, resolve = [], BackfillRange.resolve
+    clock = SimpleNamespace(monotonic=lambda: 10.0 * len(pages))  # each preparation takes 10 s, and nothing else does
+    monkeypatch.setattr("outbox.relay.context.time", clock)
+    for module in ("backfill", "backfill_range"):
+        monkeypatch.setattr(f"outbox.relay.{module}.time", clock)
+    monkeypatch.setattr(BackfillRange, "resolve", lambda *arguments: pages.append(1) or resolve(*arguments))
+    site.open_gap(None, "restored")
+    site.start_worker(handlers())
+    site.run_until(lambda: not site.gaps())
+    assert (site.applied(), len(pages)) == (ids, 1)
