@@ -180,7 +180,8 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
     programs = postgres_servers().get("postgres18")
     if programs is None or not os.access(programs / "pg_dump", os.X_OK):
         missing("no pg_dump here")
-    old, new, valkey = own_postgres(), own_postgres(), own_valkey()
+    # A dump loads only into a server that is at least as new as its pg_dump.
+    old, new, valkey = own_postgres(), own_postgres(binaries=programs), own_valkey()
     for branch in ("outbox", "consumer"):
         schemas.upgrade(old.url, branch)  # type: ignore[arg-type]
     with RelayHarness(old.url, valkey.url) as before:

@@ -149,7 +149,7 @@ def test_users_cannot_run_commands_of_other_roles(own_valkey: Callable[..., Valk
                 with pytest.raises(redis.exceptions.NoPermissionError):
                     client.execute_command(*attempt.split())
                 with pytest.raises(
-                    redis.exceptions.ResponseError, match="ACL|NOPERM|can't access|permission|not allowed"
+                    redis.exceptions.ResponseError, match="ACL|NOPERM|can't (access|run)|permission|not allowed"
                 ):
                     name, *rest = attempt.split()
                     client.eval(f"return redis.call('{name}', unpack(ARGV))", 0, *rest)

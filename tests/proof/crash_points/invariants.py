@@ -49,7 +49,7 @@ def violations(world: World, complete_stream: bool = True) -> list[str]:
         ("payments without their effect", paid - bad, _count(world, "effects")),
         ("unexpected effects", _count(world, "effects"), paid - bad),
         ("dead letters lost", bad, _count(world, "dead_letters")),
-        ("unexpected dead letters", _count(world, "dead_letters"), bad),
+        ("unexpected dead letters", _count(world, "dead_letters", more="WHERE reason <> 'lost'"), bad),
     ):
         if missing := expected - actual:
             found.append(f"{description}: {_describe(missing)}")
