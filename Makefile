@@ -100,7 +100,7 @@ crash-points: $(READY)  ## crash each process at every server round trip (minute
 sabotage: $(READY)  ## break the code on purpose and check that soak, crash points and models fail
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
 
-matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (20 minutes)
+matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (up to an hour)
 	@$(BIN)/python -m tests.proof.matrix $(ARGS)
 
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"

@@ -6,8 +6,8 @@ it has applied, and whose entry may be trimmed at any time.
 Invariants:
 
 * An entry may be listed more than once. Each listing is newest first, the order in which versions are revoked.
-* A relay that finds lost entries lists them before it publishes anything else to the stream. A worker that reads the
-  list after a delivery therefore finds those that precede the delivery.
+* A relay that finds lost entries lists them before it publishes anything else to the stream, unless Redis rejects the
+  list's key. A worker that reads the list after a delivery therefore finds those that precede the delivery.
 """
 
 from __future__ import annotations
