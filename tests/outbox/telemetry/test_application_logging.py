@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -44,14 +43,21 @@ def test_run_keeps_the_application_handlers(
         "PYTHONPATH": f"{ROOT}:{tmp_path}",
     }
     command = [sys.executable, "-m", "consumer", "run", "app:app", *options]
-    with Child(command, env=os.environ | environment, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+    errors = tmp_path / "stderr"
+    with (
+        errors.open("w") as stderr,
+        Child(command, env=os.environ | environment, cwd=tmp_path, stderr=stderr) as process,
+    ):
         try:
-            eventually(lambda: "startup check" in file.read_text())
+            # SIGTERM ends the startup checks at once, even between two handlers of one record.
+            eventually(lambda: all("startup check" in each.read_text() for each in (file, errors)))
             process.terminate()
-            _, console = process.communicate(timeout=60)
+            process.wait(timeout=60)
         finally:
             process.kill()
-    assert file.read_text().count("startup check") == console.count("startup check") > 0
+    console = errors.read_text()
+    first = next(line for line in file.read_text().splitlines() if "startup check" in line)
+    assert file.read_text().count(first) == console.count(first) == 1
     assert console.count("action=consumer_stopped") == 1
     assert ("consumer app stopped" in file.read_text()) == ("--processes" not in options)  # the supervisor logs it
 
