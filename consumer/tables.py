@@ -333,4 +333,15 @@ def metadata(schema: str = "public") -> MetaData:
         PrimaryKeyConstraint("consumer", "stream"),
         info={"doc": "The worker that reads each lane, for consumers with `Order.KEY` handlers."},
     )
+    Table(
+        "consumer_outboxes",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("topic", Text, nullable=False, doc="the topic"),
+        Column("outbox", Text, nullable=False, doc="the outbox's name; empty for the unnamed outbox"),
+        Column("lanes", Integer, nullable=False, doc="the topic's lane count in that outbox"),
+        Column("retired", Boolean, nullable=False, server_default=text("false"), doc="whether it has been retired"),
+        PrimaryKeyConstraint("consumer", "topic", "outbox"),
+        info={"doc": "The outboxes that each consumer has found. Ledger retention covers all but the retired ones."},
+    )
     return meta

@@ -24,7 +24,7 @@ from sqlalchemy import (
     Uuid,
     text,
 )
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.types import UserDefinedType
 
 from outbox.settings import check_schema
@@ -243,6 +243,20 @@ def metadata(schema: str = "public") -> MetaData:
         PrimaryKeyConstraint("topic", "event_id"),
         Index("outbox_delayed_due", "topic", "due_at"),
         info={"doc": "Copies of long-delayed jobs. The relay moves each back to `outbox` shortly before it is due."},
+    )
+    Table(
+        "outbox_name",
+        meta,
+        Column("id", Boolean, primary_key=True, server_default=text("true"), doc="always true: there is one row"),
+        Column("name", Text, nullable=False, doc="the value of `OUTBOX_NAME` at its first use"),
+        Column(
+            "unnamed_topics",
+            ARRAY(Text),
+            nullable=False,
+            server_default=text("'{}'"),
+            doc="topics that the outbox had published before, and that keep their unnamed streams",
+        ),
+        info={"doc": "The outbox's name. An unnamed outbox has no row."},
     )
     return meta
 

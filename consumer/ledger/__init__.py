@@ -9,6 +9,7 @@
 * `gaps`: events that the consumer group will not deliver (``consumer_gaps``). `gap_reports` describes them.
 * `lost_events`: published events that the outbox's database lost.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
+* `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.

@@ -37,7 +37,7 @@ class LaneLeases(ConsumerQueries):
             WITH renewed AS (
                 INSERT INTO {consumer_workers} (consumer, token, name, lanes, expires_at)
                 VALUES (%(consumer)s, %(token)s, %(name)s, %(lanes)s, now() + make_interval(secs => %(seconds)s))
-                ON CONFLICT (consumer, token) DO UPDATE SET expires_at = excluded.expires_at
+                ON CONFLICT (consumer, token) DO UPDATE SET lanes = excluded.lanes, expires_at = excluded.expires_at
                 RETURNING token, lanes
             ), expired AS (
                 DELETE FROM {consumer_workers} WHERE consumer = %(consumer)s AND token IN (

@@ -41,6 +41,7 @@ TABLES = (
     "consumer_key_backlog",
     "consumer_workers",
     "consumer_lanes",
+    "consumer_outboxes",
 )
 
 

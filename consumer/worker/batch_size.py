@@ -6,7 +6,7 @@ A fetch is a set of deliveries that are acknowledged together. Each handler call
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -38,7 +38,7 @@ class BatchSizer:
 
     Args:
         maximum: Maximum deliveries per fetch and per read of a stream.
-        streams: Number of streams read together.
+        streams: Returns the number of streams read together.
         after_crash: The previous process crashed, and the cause may be redelivered.
         jobs: The worker reads queues, where unread jobs remain available to other workers.
 
@@ -47,7 +47,7 @@ class BatchSizer:
         timed_size: Deliveries that fit in a fetch's target time.
     """
 
-    def __init__(self, maximum: int, streams: int, *, after_crash: bool, jobs: bool) -> None:
+    def __init__(self, maximum: int, streams: Callable[[], int], *, after_crash: bool, jobs: bool) -> None:
         self._maximum, self._streams, self._jobs = maximum, streams, jobs
         self._limit = max(1, maximum // (_CRASH_DIVISOR if after_crash else 1))
         self.count = 1 if jobs else min(_FIRST_COUNT, maximum)
@@ -72,7 +72,7 @@ class BatchSizer:
     def record_read(self, found: Sequence[Delivery]) -> None:
         """Update the size of the next read."""
         if size := bytes_of(found):
-            room = READ_BYTES * len(found) // size // self._streams
+            room = READ_BYTES * len(found) // size // self._streams()
             # Read only a few fetches ahead, leaving the rest to other workers.
             self.count = max(1, min(room, 4 * self.count, self._limit, 4 * self.timed_size))
 

@@ -35,7 +35,9 @@ from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, De
 from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
+from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
+from consumer.worker.pausing.status_report import StatusReporter
 from consumer.worker.renewal import Renewal
 from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
 from consumer.worker.restores.gaps import GapTracker
@@ -128,29 +130,34 @@ class Worker:
         warn_if_undeclared(self._transport, _log)
         self._subscription = subscription = Subscription(context)
         sizer = BatchSizer(
-            settings.batch_size, len(subscription.streams), after_crash=bool(crash_records), jobs=consumer.has_queues
+            settings.batch_size,
+            lambda: len(subscription.streams),
+            after_crash=bool(crash_records),
+            jobs=consumer.has_queues,
         )
         progress = ProgressReporter(context, sizer, shared=state is not None)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
         self._gaps = gaps = GapTracker(context, subscription)
-        self._checkpointer = Checkpointer(context, subscription.streams, self._gap_opened)
+        self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
-        self._limits = limits = FailureLimits(context)
-        self._lost_events = lost = LostEventTracker(context, subscription.streams)
+        self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
+        self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
+        self._lost_events = lost = LostEventTracker(context, subscription)
         self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lost, lanes, suspects=suspects)
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes)
         runner = Dispatcher if settings.concurrency > 1 else SerialRunner
         self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
         recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
-        self._schedule(Maintenance(context, subscription, gaps), recovery)
+        self._schedule(Maintenance(context, subscription, outboxes, gaps), recovery)
 
     def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery) -> None:
         """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
         self._scheduler = Scheduler()
         every, inherited = self._scheduler.every, self._state.maintenance_due
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        self._next_discovery = every(POLL_SECONDS, self._outboxes.discover)
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
         every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
@@ -306,7 +313,10 @@ class Worker:
         except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
             self._runner.suspend(error)
             self._redis_unavailable = isinstance(error, TransportUnavailable)
-            self._next_verification.trigger()  # either server may come back with an earlier state
+            # Either server may come back with an earlier state.
+            self._outboxes.reset()
+            self._next_discovery.trigger()
+            self._next_verification.trigger()
             self._next_loss_check.trigger()  # the error may have interrupted the check of the kept deliveries
             if isinstance(error, StaleConsumer):
                 self._release(*State)
@@ -326,6 +336,14 @@ class Worker:
     def _verify_checkpoints(self) -> None:
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
         self._checkpointer.verify(has_unacknowledged=self._deliveries.has(FINISHED, RUNNING))
+        self._outboxes.drop_retired()
+        self._subscription.refresh()
+
+    def _streams_changed(self) -> None:
+        self._gaps.poll_soon()
+        self._next_verification.trigger()
+        if self._lanes:
+            self._lanes.due_at = 0.0
 
     def _gap_opened(self) -> None:
         self._gaps.poll_soon()

@@ -15,12 +15,13 @@ from consumer.ledger.actions import OperatorActions
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
+from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
 from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
-from outbox.transport import replay_stream, streams_of
+from outbox.transport import topic_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -39,10 +40,12 @@ MARGIN_SECONDS = DAY_SECONDS
 class Maintenance:
     """A worker's periodic checks and cleanup."""
 
-    def __init__(self, context: WorkerContext, subscription: Subscription, gaps: GapTracker) -> None:
+    def __init__(
+        self, context: WorkerContext, subscription: Subscription, outboxes: OutboxTracker, gaps: GapTracker
+    ) -> None:
         self._context, self._consumer, self._settings = context, context.consumer, context.settings
         self._transport, self._engine, self._ledger = context.transport, context.gateway.engine, context.gateway.ledger
-        self._subscription, self._gaps = subscription, gaps
+        self._subscription, self._outboxes, self._gaps = subscription, outboxes, gaps
         self._pooling_checked = False
 
     def maintain_partitions(self) -> None:
@@ -54,9 +57,9 @@ class Maintenance:
     def clean_streams(self) -> None:
         """Remove abandoned worker names, and trim this consumer's replay streams, which no relay trims."""
         self._subscription.remove_workers()
-        for topic in () if self._consumer.has_queues else self._consumer.topics:
+        for stream in self._subscription.replay_streams.values():
             with contextlib.suppress(TransportError):
-                self._transport.inspect(replay_stream(topic, self._consumer.name), keep_seconds=_REPLAY_KEEP_SECONDS)
+                self._transport.inspect(stream, keep_seconds=_REPLAY_KEEP_SECONDS)
 
     @contextlib.contextmanager
     def _new_connection(self) -> Iterator[Connection]:
@@ -109,8 +112,7 @@ class Maintenance:
         Raises:
             SettingsError: Ledger retention is too short. Nothing is recorded or purged.
         """
-        lanes = {topic: self._subscription.oldest_lane(topic) for topic in self._consumer.topics}
-        oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in lanes.items()}
+        oldest = {topic: self._outboxes.retention_bound(topic) for topic in self._consumer.topics}
         with self._new_connection() as raw:
             register_new_topics(self._context, raw)
             if self._consumer.has_queues:
@@ -128,7 +130,7 @@ class Maintenance:
         """Log the starting point for new topics, since events that all other groups finished may have been trimmed."""
         for topic in topics:
             with contextlib.suppress(TransportError):
-                streams = streams_of(topic, self._settings.lanes.get(topic, 1))
+                streams = [stream for stream in self._subscription.published if topic_of(stream) == topic]
                 events = sum(self._transport.inspect(stream).length for stream in streams)
                 _log.info(
                     "consumer %s reads topic %s for the first time (events in its stream: %d). "

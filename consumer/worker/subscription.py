@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
+from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.telemetry import Claimed
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Claim, StreamInfo, Transport, is_queue, replay_stream, streams_of
+from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of
+from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.replies import is_refusal
 
 _log, _claims_log = logging.getLogger("consumer.worker"), logging.getLogger("consumer.claims")
@@ -41,23 +43,29 @@ def retention_days_needed(info: StreamInfo) -> int:
 
 
 class Subscription:
-    """A worker's streams and its membership of their consumer groups."""
+    """A worker's streams and its membership of their consumer groups.
+
+    The attributes hold qualified names. They are replaced, never modified, because other threads read them.
+
+    Attributes:
+        published: The lanes and queues of every outbox.
+        replay_streams: The replay stream of each outbox's topic, by the topic's first lane.
+        streams: Both.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
         self._context, self._consumer, self._settings = context, context.consumer, context.settings
         self._transport = context.transport
-        consumer, settings = context.consumer, context.settings
-        self.streams = [
-            stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))
-        ]
-        if not consumer.has_queues:
-            self.streams += [replay_stream(topic, consumer.name) for topic in consumer.topics]
+        self.published: list[str] = []
+        self.replay_streams: dict[str, str] = {}
+        self.streams: list[str] = []
         self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self._was_opened = False  # this worker's name may be registered in the groups
         self._unreadable: list[str] = []
         self._unreadable_log = Throttle(_REMIND_SECONDS)
         self._refused: set[str] = set()  # streams in which the server refuses to reclaim deliveries
         self._lanes_timer = Timer()
+        self.set_outboxes([])
 
     @property
     def is_open(self) -> bool:
@@ -74,6 +82,19 @@ class Subscription:
         if self._unreadable:
             return f"cannot read {', '.join(self._unreadable)}"
         return "Redis refuses to reclaim deliveries" if self._refused else None
+
+    def set_outboxes(self, named: Iterable[KnownOutbox]) -> bool:
+        """Read these outboxes and the unnamed one from the next `refresh` on. Return whether that is a change."""
+        unnamed = [KnownOutbox(topic, "", self._settings.lanes.get(topic, 1)) for topic in self._consumer.topics]
+        lanes = [outbox.streams for outbox in (*unnamed, *named)]
+        published = [stream for streams in lanes for stream in streams]
+        if published == self.published:
+            return False
+        firsts = [] if self._consumer.has_queues else [streams[0] for streams in lanes]
+        self.replay_streams = {first: replay_stream_of(first, self._consumer.name) for first in firsts}
+        self.published, self.streams = published, [*published, *self.replay_streams.values()]
+        self.invalidate()
+        return True
 
     def invalidate(self) -> None:
         """Make the next `refresh` open the groups again."""
@@ -144,14 +165,14 @@ class Subscription:
         for topic in self._consumer.topics:
             ours = self._settings.lanes.get(topic, 1)
             for info in published_lanes(self._transport, topic):
-                self._check_retention(info)
+                self.check_retention(info)
                 if info.lanes != ours:
                     raise SettingsError(
                         f"OUTBOX_LANES: the relay spreads topic {topic} over {info.lanes} lanes, "
                         f"this consumer reads {ours}; set the same for both"
                     )
 
-    def _check_retention(self, info: StreamInfo) -> None:
+    def check_retention(self, info: StreamInfo) -> None:
         """Raise SettingsError if the ledger retention is too short."""
         if self._settings.ledger_retention_days < (needed := retention_days_needed(info)):
             raise SettingsError(
@@ -172,21 +193,13 @@ class Subscription:
                 _log.debug("could not remove worker names from the groups: %s", error)
                 return
 
-    def oldest_lane(self, topic: str) -> StreamInfo:
-        """Return the relay's metadata for the lane with the oldest events; lanes are trimmed independently.
-
-        The result is empty unless the relay has reported an age for every lane that it publishes to.
-        """
-        lanes, unknown = list[StreamInfo](), False
-        for stream in streams_of(topic, self._settings.lanes.get(topic, 1)):
+    def metadata(self, streams: Iterable[str]) -> list[StreamInfo]:
+        """Return the metadata of the streams that a relay maintains, and an empty one for each unusable stream."""
+        found = []
+        for stream in streams:
             try:
-                info = self._transport.info(stream)
+                if (info := self._transport.info(stream)).keep_seconds is not None:
+                    found.append(info)
             except StreamUnusable:
-                unknown = True
-                continue
-            self._check_retention(info)
-            if info.keep_seconds is not None:
-                lanes.append(info)
-        if unknown or any(info.oldest is None for info in lanes):
-            return StreamInfo(None)
-        return min(lanes, key=lambda info: info.oldest or 0, default=StreamInfo(None))
+                found.append(StreamInfo(None))
+        return found

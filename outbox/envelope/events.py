@@ -207,6 +207,7 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
             the handler's annotation, if any.
         delivery_count: Number of deliveries to this consumer, starting at 1.
         run_at: A job's scheduled time, or None if it was not delayed.
+        outbox: The ``OUTBOX_NAME`` of the outbox that published it, or None if it came from an unnamed stream.
     """
 
     id: uuid.UUID
@@ -222,6 +223,7 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     delivery_count: int = 1
     run_at: datetime | None = None
+    outbox: str | None = None
 
     def derived_id(self, name: str) -> uuid.UUID:
         """Return a deterministic ID for a follow-up event: the UUIDv5 (RFC 9562, section 5.5) of `id` and `name`.

@@ -23,6 +23,7 @@ TOPIC_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,199}"
 #: Prefix of queue topics, whose jobs each run on one worker. The rest of the topic is the queue name.
 QUEUE_PREFIX: Final = "queue/"
 QUEUE_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}"
+OUTBOX_NAME_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 Priority = Literal["high", "normal", "low"]
 #: Headers reserved on queues. On streams, they are ordinary headers.
 RUN_AT, PRIORITY, LIFO = JOB_HEADERS = ("runat", "priority", "lifo")

@@ -30,7 +30,7 @@ from outbox.errors import UndecodableEntry
 _RUN_AT = re.compile(r"\d{4}-\d\d-\d\d[Tt ]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d(:?\d\d)?)", re.ASCII)
 
 
-def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1) -> Envelope:
+def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1, outbox: str | None = None) -> Envelope:
     """Decode a stream entry. Unknown fields become headers; the relay's ``batch`` field is ignored.
 
     Raises:
@@ -74,11 +74,26 @@ def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1) -
             texts.pop(name, None)
     key, source = texts.pop("subject", None), texts.pop("source", None)
     return Envelope(
-        event_id, topic, kind, data, payload, key, version, content_type, when, source, texts, delivery_count, run_at
+        event_id,
+        topic,
+        kind,
+        data,
+        payload,
+        key,
+        version,
+        content_type,
+        when,
+        source,
+        texts,
+        delivery_count,
+        run_at,
+        outbox,
     )
 
 
-def decode_uniform(topic: str, entries: Sequence[Mapping[bytes, bytes]]) -> list[Envelope] | None:
+def decode_uniform(
+    topic: str, entries: Sequence[Mapping[bytes, bytes]], outbox: str | None = None
+) -> list[Envelope] | None:
     """Decode first deliveries that have the same fields in the same order.
 
     Decoding by column is three times as fast as `decode`. Returns None if the caller must fall back to `decode`.
@@ -107,6 +122,9 @@ def decode_uniform(topic: str, entries: Sequence[Mapping[bytes, bytes]]) -> list
             _uuid7_times(ids),
             texts.get(b"source", repeat(None)),
             _rows(headers),
+            repeat(1),
+            repeat(None),
+            repeat(outbox),
         )
         return list(events)
     except (KeyError, ValueError, msgspec.MsgspecError, RecursionError):

@@ -9,6 +9,7 @@ from outbox.errors import SettingsError, StreamUnusable, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.lease import force_acquire
+from outbox.relay.registration import assign_name
 from outbox.settings import RelaySettings
 from outbox.transport import Transport, streams_of
 
@@ -34,6 +35,8 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
         candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
         if not force:
             _require_inactive(transport, name, sorted(candidates))
+        # First, because the relay of a named outbox declares a group for each report.
+        reported = transport.reports is not None and transport.reports.delete(name)
         for _ in range(_DROP_ATTEMPTS):
             candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
             found = {stream for stream in sorted(candidates) if transport.drop_group(name, stream)}
@@ -43,7 +46,6 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
             streams |= found
             candidates = found
             time.sleep(_DROP_DELAY_SECONDS)  # a relay that has just seen the group may register it again
-        reported = transport.reports is not None and transport.reports.delete(name)
     if not streams and not reported:
         raise SettingsError(f"group {name!r} does not exist; `outbox status` lists the groups")
     return sorted(streams)
@@ -68,6 +70,10 @@ def new_epoch(settings: RelaySettings) -> int:
         TransportError: A stream cannot be inspected.
     """
     with opened(settings) as (store, connection, transport):
+        if name := transport.namespace.outbox or settings.name:
+            transport.streams.outboxes.claim(name, store.epochs.identity(connection), force=True)
+            if not transport.namespace.outbox:
+                transport.select_namespace(assign_name(store, connection, transport, name))
         streams = {head.stream for head in store.batches.heads(connection)}
         for topic in store.status.unsealed(connection, STATUS_COUNT_LIMIT):
             streams.update(streams_of(topic, settings.lanes.get(topic, 1)))

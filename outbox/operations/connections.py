@@ -19,7 +19,7 @@ REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS = 0.4, 10.0
 def opened(
     settings: RelaySettings, redis_seconds: float | None = None, database_seconds: float | None = None
 ) -> Iterator[tuple[Store, Connection, Router]]:
-    """Yield a store, connection and transport, and close them on exit.
+    """Yield a store, connection and transport, and close them on exit. The transport takes local stream names.
 
     Args:
         redis_seconds: Redis timeout. Defaults to the configured value.
@@ -27,6 +27,7 @@ def opened(
 
     Raises:
         SchemaError: The tables are missing or have an incompatible revision.
+        SettingsError: ``OUTBOX_NAME`` differs from the stored name.
         psycopg.Error: PostgreSQL is unreachable.
     """
     transport = Router.from_url(
@@ -37,8 +38,10 @@ def opened(
     try:
         url = settings.database_url.get_secret_value()
         with connections.connect(url, "outbox operations", autocommit=True) as connection:
+            store = Store(settings.schema_name)
             with connections.response_timeout(connection, database_seconds) if database_seconds else nullcontext():
                 schemas.check_revision(connection, "outbox", settings.schema_name)
-            yield Store(settings.schema_name), connection, transport
+                transport.select_namespace(store.names.namespace(connection, settings.name))
+            yield store, connection, transport
     finally:
         transport.close()

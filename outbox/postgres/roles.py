@@ -27,6 +27,7 @@ PUBLISHING: Final[Privileges] = {
     "outbox_batch": "SELECT, INSERT",
     "outbox_stream": "SELECT, INSERT",
     "outbox_epoch": "SELECT, INSERT",
+    "outbox_name": "SELECT, INSERT",
     "outbox_group": "SELECT, INSERT, UPDATE",
     "outbox_pause": "SELECT, INSERT, UPDATE, DELETE",
 }

@@ -17,6 +17,7 @@ from outbox.store.statements import TABLES
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import Heartbeat
 from outbox.transport import Router, Transport, Wait
+from outbox.transport.naming import Namespace
 
 #: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
 _TIME_SLICE_SECONDS = 0.25
@@ -46,6 +47,7 @@ class RelayContext:
 
     Attributes:
         marker_check: When stream markers are next checked. Any component that finds a stream behind triggers it.
+        namespace: The outbox's name, as `Registrar` last loaded it.
     """
 
     def __init__(self, settings: RelaySettings, transport: Transport | None, observer: Observer | None) -> None:
@@ -62,6 +64,7 @@ class RelayContext:
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
         self.marker_check = Timer()
+        self.namespace = Namespace()
         self._connection: Connection | None = None
         self._process_id = 0  # the process that opened the connection
 

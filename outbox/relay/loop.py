@@ -30,6 +30,7 @@ from outbox.relay.inspection import StreamInspector
 from outbox.relay.lease import PublisherLease
 from outbox.relay.maintenance import OutboxMaintenance
 from outbox.relay.publisher import Publisher
+from outbox.relay.registration import Registrar
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
@@ -72,6 +73,7 @@ class Relay:
         self.heartbeats = self.pulses = {"relay": context.heartbeat}
         self._lease = PublisherLease(context)
         self._streams = streams = Streams(context)
+        self._registrar = Registrar(context, streams)
         self._failures = failures = StreamFailures(context)
         self._epochs = epochs = EpochTracker(context, streams)
         self._backpressure = backpressure = Backpressure(context, streams)
@@ -91,8 +93,8 @@ class Relay:
 
         Raises:
             SchemaError: The tables are missing at startup, or are at an incompatible revision.
-            SettingsError: A topic's lane count has changed, a pooler is in statement mode, or Redis does not support
-                WAITAOF.
+            SettingsError: A topic's lane count or the outbox's name has changed, another database has the name, a
+                pooler is in statement mode, or Redis does not support WAITAOF.
         """
         settings, idle_since = self._context.settings, time.monotonic()
         self._context.heartbeat.start()
@@ -196,6 +198,7 @@ class Relay:
             self._inspector.run(counts)
         self._drain(counts)
         self._backpressure.write_pauses(self._context.connect())
+        self._registrar.run_due()
         self._backfills.run_due()
         self._maintenance.run_due()
 
@@ -230,6 +233,8 @@ class Relay:
     def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
+        if not self._loaded:
+            self._registrar.load(connection)
         self._lease.hold(connection, reloading=not self._loaded)
         if not self._loaded or self._maintenance.partition_timer.is_due():  # these steps have no fence
             self._context.restores.require_complete(connection)
@@ -238,6 +243,7 @@ class Relay:
         if self._loaded:
             return
         self._epochs.load(connection)
+        self._registrar.claim(connection)
         self._sealer.load(connection)
         self._streams.load(connection)
         self._context.transport.confirm(list(self._streams))  # must precede trusting the markers and publishing

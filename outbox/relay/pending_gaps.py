@@ -30,7 +30,7 @@ class PendingGaps:
             TransportError: The reports cannot be read.
         """
         self.timer.reset(self._context.settings.trim_seconds)
-        connection, groups = self._context.connect(), self._context.store.groups
+        connection, groups, namespace = self._context.connect(), self._context.store.groups, self._context.namespace
         stored = groups.backfill_ages(connection)
         reports = self._reports.read_pending_gaps() if self._reports else {}
         streams = set()
@@ -38,10 +38,11 @@ class PendingGaps:
             pending = age is not None
             # An earlier report means that Redis has reverted to older data.
             if (report := reports.get(name)) and (age is None or report.seconds <= age + _TOLERANCE_SECONDS):
-                pending = stream in report.streams
+                pending = namespace.qualify(stream) in report.streams
             if pending != (age is not None):
                 groups.set_backfill(connection, stream, name, pending)
             if pending:
                 streams.add(stream)
         # A new consumer's group is not stored until its stream has been inspected.
-        return streams.union(*(each.streams for each in reports.values() if each.seconds <= CURRENT_REPORT_SECONDS))
+        current = (name for each in reports.values() if each.seconds <= CURRENT_REPORT_SECONDS for name in each.streams)
+        return streams.union(filter(None, map(namespace.localize, current)))

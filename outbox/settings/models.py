@@ -18,6 +18,7 @@ from outbox.settings.validation import (
     Callback,
     DatabaseUrl,
     Lanes,
+    OutboxName,
     RedisUrl,
     SchemaName,
 )
@@ -160,6 +161,10 @@ class RelaySettings(Settings):
 
     # --- Tables
 
+    #: Name of this outbox, which lets several databases publish to the same topics and queues
+    #: (docs/operations/scaling-out.md): up to 63 letters, digits and `._-`. The first relay stores it in the database,
+    #: and it cannot be changed afterwards. Default: the stored name, or none.
+    name: OutboxName = Field(default=None, validation_alias="OUTBOX_NAME")
     #: Schema of the outbox tables. Default `public`.
     schema_name: SchemaName = Field(default="public", validation_alias="OUTBOX_SCHEMA")
     #: Positions per outbox partition. Retention drops whole partitions. Default 1,000,000.

@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BeforeValidator, SecretStr
 from pydantic_settings import NoDecode
 
 from outbox.envelope import TOPIC_PATTERN, check_topic, is_queue
+from outbox.envelope.validation import OUTBOX_NAME_PATTERN
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.settings import database_url, redis_url
 from outbox.settings.credentials import ConnectionUrl, PasswordCallback, source_of
@@ -126,6 +127,12 @@ def _schema(value: str) -> str:
         raise ValueError(str(error).partition(": ")[2]) from None
 
 
+def _outbox_name(value: str | None) -> str | None:
+    if value is not None and not re.fullmatch(OUTBOX_NAME_PATTERN, value):
+        raise ValueError(f"must be 1 to 63 of A-Z, a-z, 0-9 and ._-, beginning with a letter or digit; got {value!r}")
+    return value
+
+
 def _lanes(value: object) -> object:
     if isinstance(value, str):
         pairs = [item.partition("=") for item in value.split(",") if item.strip()]
@@ -150,3 +157,4 @@ RedisUrl = Annotated[SecretStr, _secret(redis_address)]
 Callback = Annotated[PasswordCallback | str | None, AfterValidator(check_callback)]
 SchemaName = Annotated[str, AfterValidator(_schema)]
 Lanes = Annotated[dict[str, int], NoDecode, BeforeValidator(_lanes)]
+OutboxName = Annotated[str | None, AfterValidator(_outbox_name)]

@@ -6,6 +6,7 @@
 * `groups`, `pauses`: consumer group progress and paused streams.
 * `delayed`: copies of long-delayed jobs.
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
+* `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
 * `events`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
@@ -23,6 +24,7 @@ from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, 
 from outbox.store.groups import Group, GroupProgress, GroupQueries
 from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
+from outbox.store.names import NameQueries
 from outbox.store.partitions import PartitionQueries
 from outbox.store.pauses import PauseQueries, StoredPause
 from outbox.store.retention import Expiry, RetentionQueries
@@ -93,6 +95,7 @@ class Store:
         self.delayed = DelayedQueries(statements)
         self.epochs = EpochQueries(statements)
         self.leases = LeaseQueries(statements)
+        self.names = NameQueries(statements)
         self.partitions = PartitionQueries(statements, partitions)
         self.retention = RetentionQueries(statements, partitions)
         self.events = EventQueries(statements, self.batches)

@@ -28,6 +28,7 @@ TABLES: Final = (
     "outbox_pause",
     "outbox_lease",
     "outbox_delayed",
+    "outbox_name",
 )
 
 _ROW: Final = (

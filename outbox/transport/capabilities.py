@@ -11,11 +11,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:  # the transports' packages import this module
+    from outbox.transport.naming import Namespace
     from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
     from outbox.transport.queue.delays import QueueDelays
     from outbox.transport.redis.backfill import BackfillChannel
     from outbox.transport.redis.checkpoints import CheckpointStore
     from outbox.transport.redis.lease import Leases
+    from outbox.transport.redis.outboxes import OutboxRegistry
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
 
@@ -32,6 +34,9 @@ class Capabilities:
         delays: Lets the relay keep long-delayed jobs in PostgreSQL.
         pending_entries: `OrderedTransport.pending_entries`, which `Order.KEY` requires.
         lost_entries: Tells workers which published events PostgreSQL has lost.
+        outboxes: The registry of named outboxes.
+        select_namespace: Makes all later calls take one outbox's local stream names. Workers need qualified names, so
+            they cannot share a transport with the relay of a named outbox.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -41,6 +46,8 @@ class Capabilities:
     delays: QueueDelays | None = None
     pending_entries: Callable[[str, Mapping[str, int]], dict[str, list[PendingEntry]]] | None = None
     lost_entries: LostEntries | None = None
+    outboxes: OutboxRegistry | None = None
+    select_namespace: Callable[[Namespace], None] | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

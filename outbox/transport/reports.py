@@ -77,6 +77,22 @@ class GapSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class AbsentOutbox:
+    """An outbox that a consumer has read, and of which Redis shows no running relay. None is the unnamed outbox."""
+
+    topic: str
+    outbox: str | None
+
+    def problem(self, consumer: str) -> str:
+        outbox = f"outbox {self.outbox}" if self.outbox else "the unnamed outbox"
+        return f"{outbox} has no running relay for {self.topic}, so consumer {consumer} keeps its ledger rows"
+
+    @property
+    def remedy(self) -> str:
+        return "Start its relay. If it is no longer used, run against its database: outbox retire"
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumerStatus:
     """A consumer's subscriptions and failures.
 
@@ -86,6 +102,7 @@ class ConsumerStatus:
         reported_seconds: Time since a worker last reported. None if there is no report.
         refused_seconds: Time since a worker reported that its database is refused as a copy, if one has.
         paused_at: When an operator paused it, in ISO 8601 format. None if it is not paused by an operator.
+        absent_outboxes: None if there is no report, or the worker's version cannot read named outboxes.
     """
 
     name: str
@@ -96,6 +113,7 @@ class ConsumerStatus:
     gaps: list[GapSummary] = field(default_factory=list)
     refused_seconds: float | None = None
     paused_at: str | None = None
+    absent_outboxes: list[AbsentOutbox] | None = None
 
     @property
     def is_current(self) -> bool:
@@ -127,6 +145,7 @@ class ConsumerReports:
         gaps: Sequence[GapSummary] = (),
         paused_at: str | None = None,
         transactional: bool = True,
+        absent_outboxes: Sequence[AbsentOutbox] = (),
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -137,6 +156,7 @@ class ConsumerReports:
                 "gaps": [asdict(each) for each in gaps],
                 "paused_at": paused_at,
                 "transactional": transactional,
+                "absent_outboxes": [asdict(each) for each in absent_outboxes],
             }
         )
         run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
@@ -230,4 +250,7 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
     ]
     topics = list(map(str, report["topics"]))
     paused, paused_at = (str(value or "") or None for value in (report["paused"], report.get("paused_at")))
-    return ConsumerStatus(name, topics, failures, paused, age, gaps, paused_at=paused_at)
+    absent = report.get("absent_outboxes")
+    if absent is not None:
+        absent = [AbsentOutbox(str(each["topic"]), str(each["outbox"] or "") or None) for each in absent]
+    return ConsumerStatus(name, topics, failures, paused, age, gaps, paused_at=paused_at, absent_outboxes=absent)

@@ -11,6 +11,7 @@ from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
 from outbox.transport.capabilities import Capabilities, capabilities_of
+from outbox.transport.naming import Namespace
 from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
@@ -57,7 +58,22 @@ class Router:
 
     @property
     def capabilities(self) -> Capabilities:
-        return replace(capabilities_of(self.streams), reports=self.reports, delays=capabilities_of(self.lists).delays)
+        return replace(
+            capabilities_of(self.streams),
+            reports=self.reports,
+            delays=capabilities_of(self.lists).delays,
+            select_namespace=self.select_namespace,
+        )
+
+    @property
+    def namespace(self) -> Namespace:
+        """The outbox whose local stream names this transport takes."""
+        return self.streams.namespace
+
+    def select_namespace(self, namespace: Namespace) -> None:
+        """See `Capabilities.select_namespace`."""
+        self.streams.select_namespace(namespace)
+        self.lists.select_namespace(namespace)
 
     def of(self, stream: str) -> Transport:
         """Return the transport for a stream or queue."""

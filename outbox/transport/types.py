@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from outbox.envelope import Envelope, Run, decode, decode_uniform
 from outbox.errors import UndecodableEntry
-from outbox.transport.naming import topic_of
+from outbox.transport.naming import outbox_of, topic_of
 
 #: Bytes of field values after which a read or claim stops. The last page may exceed it.
 READ_BYTES: Final = 16 << 20
@@ -129,7 +129,7 @@ class Delivery:
             UndecodableEntry: The entry is not a valid event.
         """
         if self._event is None:
-            self._event = decode(topic_of(self.stream), self.fields, self.count)
+            self._event = decode(topic_of(self.stream), self.fields, self.count, outbox_of(self.stream))
         return self._event
 
 
@@ -142,9 +142,8 @@ def decode_ahead(deliveries: Sequence[Delivery]) -> None:
     """Decode events in bulk before use. Invalid entries are skipped and raise later, in `Delivery.event`."""
     for (stream, _, count), same_shape in groupby(deliveries, _shape):
         run = list(same_shape)
-        events = (
-            decode_uniform(topic_of(stream), [delivery.fields for delivery in run]) if count == 1 < len(run) else None
-        )
+        is_bulk = count == 1 < len(run)
+        events = decode_uniform(topic_of(stream), [each.fields for each in run], outbox_of(stream)) if is_bulk else None
         if events is not None:
             for delivery, event in zip(run, events, strict=True):
                 delivery._event = event

@@ -17,7 +17,6 @@ from consumer.ledger.lanes import LaneLeases, Member
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable
-from outbox.transport import replay_stream, streams_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -48,7 +47,7 @@ def assign(members: Sequence[Member]) -> dict[str, uuid.UUID]:
 
 
 class LaneOwnership:
-    """One worker's lease and lanes. A topic's replay stream goes with its first lane.
+    """One worker's lease and lanes. A replay stream goes with the first lane of its topic and outbox.
 
     Attributes:
         streams: The streams that this worker may read.
@@ -63,10 +62,6 @@ class LaneOwnership:
         self._token = uuid.uuid4()
         self._lease_seconds = settings.claim_seconds
         self._poll_seconds = min(settings.check_seconds, settings.claim_seconds / _RENEWALS)
-        self._streams_by_lane: dict[str, set[str]] = {}
-        for topic in consumer.topics:
-            first, *others = streams_of(topic, settings.lanes.get(topic, 1))
-            self._streams_by_lane |= {first: {first, replay_stream(topic, consumer.name)}} | {s: {s} for s in others}
         self._renewal_lock = threading.Lock()  # prevents a background renewal after `leave`
         self._has_joined = self._has_left = False
         self._lanes: set[str] = set()
@@ -86,10 +81,11 @@ class LaneOwnership:
         members = self._renew()
         owned = {lane for member in members if member.token == self._token for lane in member.owned}
         wanted = {lane for lane, token in assign(members).items() if token == self._token}
+        wanted.intersection_update(self._subscription.published)  # an owned lane may be of a retired outbox
         if free := wanted.difference(*(member.owned for member in members)):
             owned |= self._gateway.query(self._leases.acquire, self._token, free)
         self._set_lanes(owned & wanted)
-        if finished := [lane for lane in owned - wanted if self._streams_by_lane[lane].isdisjoint(in_use)]:
+        if finished := [lane for lane in owned - wanted if self._streams_of(lane).isdisjoint(in_use)]:
             self._gateway.query(self._leases.release, self._token, finished)
         self.due_at = time.monotonic() + self._poll_seconds
 
@@ -114,22 +110,25 @@ class LaneOwnership:
             except DatabaseUnavailable as error:
                 _log.debug("could not free the lanes: %s", error)
 
+    def _streams_of(self, lane: str) -> set[str]:
+        return {lane, self._subscription.replay_streams.get(lane, lane)}
+
     def _set_lanes(self, lanes: set[str]) -> None:
         if lanes != self._lanes:
             _log.info(
                 "consumer %s now reads %d of %d lanes in this worker: %s",
                 self._consumer,
                 len(lanes),
-                len(self._streams_by_lane),
+                len(self._subscription.published),
                 ", ".join(sorted(lanes)) or "none (standby)",
                 extra={"action": "lanes_changed", "lanes": len(lanes)},
             )
             self._lanes = lanes
-            self.streams = {stream for lane in lanes for stream in self._streams_by_lane[lane]}
+            self.streams = {stream for lane in lanes for stream in self._streams_of(lane)}
 
     def _renew(self) -> list[Member]:
         with self._renewal_lock:
             if self._has_left:
                 return []
-            lanes = list(self._streams_by_lane)
+            lanes = self._subscription.published
             return self._gateway.query(self._leases.renew, self._token, self._name, lanes, self._lease_seconds)

@@ -22,9 +22,9 @@ _REMIND_SECONDS = 60.0
 class FailureLimits:
     """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, reporter: StatusReporter) -> None:
         self._consumer, self._settings, self._observe = context.consumer, context.settings, context.observe
-        self._gateway, self._reporter, self._operator = context.gateway, StatusReporter(context), PausePoller(context)
+        self._gateway, self._reporter, self._operator = context.gateway, reporter, PausePoller(context)
         self._timer, self._status_log = Timer(), Throttle(_REMIND_SECONDS)
         self.too_many_dead = self.too_many_retries = False
 

@@ -7,6 +7,7 @@ import logging
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import summarize_failures
 from consumer.worker.context import WorkerContext
+from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
@@ -20,7 +21,8 @@ _REPORT_SECONDS, _RETRY_SECONDS = 4.0, 30.0
 class StatusReporter:
     """Writes the consumer's report. A Redis failure never interrupts processing."""
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, outboxes: OutboxTracker) -> None:
+        self._outboxes = outboxes
         self._consumer, self._reports, self._gateway = context.consumer, context.capabilities.reports, context.gateway
         self._timer, self._denial_log = Timer(), Throttle()
         self._state: tuple[str | None, bool, str | None] = (None, False, None)
@@ -40,7 +42,14 @@ class StatusReporter:
         self._timer.reset(_REPORT_SECONDS)
         try:
             self._reports.write(
-                consumer.name, consumer.topics, failures, paused, gaps, paused_at, consumer.is_transactional
+                consumer.name,
+                consumer.topics,
+                failures,
+                paused,
+                gaps,
+                paused_at,
+                consumer.is_transactional,
+                self._outboxes.absent(),
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

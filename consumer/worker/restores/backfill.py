@@ -20,7 +20,8 @@ from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
 from outbox.postgres import isolation
-from outbox.transport import Delivery, Marker, is_queue, replay_stream, topic_of
+from outbox.transport import Delivery, Marker, is_queue
+from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
 _log = logging.getLogger("consumer.worker")
@@ -77,7 +78,7 @@ class Backfiller:
         if reply.marker is None:
             return "processed"
         name, published = self._consumer.name, Marker.parse(reply.marker)
-        state = self._transport.inspect(replay_stream(topic_of(gap.stream), name), groups=[name], keep_seconds=0)
+        state = self._transport.inspect(replay_stream_of(gap.stream, name), groups=[name], keep_seconds=0)
         found = state.marker
         if state.missing or not found or not published or found.seq < published.seq:
             return "lost"

@@ -26,12 +26,13 @@ from consumer.ledger.statements import Connection
 from consumer.processing.gateway import Gateway
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.takeover import Comparison
+from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
 from outbox.postgres.connections import response_timeout
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Delivery, batch_number, replay_stream, topic_of
+from outbox.transport import Delivery, batch_number
 from outbox.transport.redis.checkpoints import Checkpoint, CheckpointStore, StreamCheckpoints
 
 _log = logging.getLogger("consumer.worker")
@@ -87,22 +88,19 @@ class Checkpointer:
     """Saves and verifies one worker's checkpoints. Does nothing on a transport that cannot store them.
 
     Args:
-        streams: All streams of the subscription.
         on_gap: Called after a gap was opened.
 
     Attributes:
         is_replaced: During a handler, this worker cannot commit to its database, while another worker can.
     """
 
-    def __init__(self, context: WorkerContext, streams: Collection[str], on_gap: Callable[[], None]) -> None:
+    def __init__(self, context: WorkerContext, subscription: Subscription, on_gap: Callable[[], None]) -> None:
         self._group, self._topics, self._transport = context.consumer.name, context.consumer.topics, context.transport
         self._takeover_seconds = context.settings.takeover_seconds
         self._gateway, self._observe, self._gaps = context.gateway, context.observe, context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
         self._store, self._reports = context.capabilities.checkpoints, context.capabilities.reports
-        self._streams = list(streams)
-        self._published = [stream for stream in streams if stream != replay_stream(topic_of(stream), self._group)]
-        self._on_gap = on_gap
+        self._subscription, self._on_gap = subscription, on_gap
         self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
         self._batch: int | None = None  # the newest outbox batch whose last entry this worker has finished
@@ -132,7 +130,7 @@ class Checkpointer:
         """
         for delivery in deliveries:
             label = delivery.fields.get(b"batch", b"")[:_LABEL_BYTES]  # only a batch's last entry has one
-            if label and delivery.stream in self._published:  # a replay stream has its own numbers
+            if label and delivery.stream in self._subscription.published:  # a replay stream has its own numbers
                 self._batch = max(self._batch or 0, batch_number(label.decode(errors="replace")) or 0)
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
         if not (self._store and streams):
@@ -156,11 +154,11 @@ class Checkpointer:
         if writer is not self._writer:  # the worker has left or taken over meanwhile
             return
         if is_confirmed:
-            self._store.touch(self._group, self._streams, writer.id)
+            self._store.touch(self._group, self._subscription.streams, writer.id)
         else:
             self.is_replaced = any(
                 each.writer != writer.id and each.idle_seconds < self._takeover_seconds
-                for stream in self._store.read(self._group, self._streams).values()
+                for stream in self._store.read(self._group, self._subscription.streams).values()
                 if isinstance(stream, StreamCheckpoints)
                 for each in stream.checkpoints
             )
@@ -169,7 +167,7 @@ class Checkpointer:
         """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
         writer, self._writer = self._writer, None
         if self._store and writer:
-            self._store.leave(self._group, self._streams, writer.id)
+            self._store.leave(self._group, self._subscription.streams, writer.id)
 
     def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> None:
         """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
@@ -192,7 +190,7 @@ class Checkpointer:
         if takes_over:
             self._take_over(stored)
         elif has_unacknowledged and self._server != stored.server:  # a promoted standby may lack those outcomes
-            self._open_gaps(self._published, stored, "unverified")
+            self._open_gaps(self._subscription.published, stored, "unverified")
         else:
             lost = [name for name, stream in found.items() if not stream.is_complete]
             self._open_gaps([name for name in lost if name in stored.positions], stored, "unverified")
@@ -221,7 +219,7 @@ class Checkpointer:
     def _read_positions(self) -> dict[str, str | None]:
         """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
         positions: dict[str, str | None] = {}
-        for stream in self._published:
+        for stream in self._subscription.published:
             with suppress(TransportError):  # reading the stream reports the error
                 state = self._transport.inspect(stream)
                 group = next((group for group in state.groups if group.name == self._group), None)
@@ -230,7 +228,7 @@ class Checkpointer:
         return positions
 
     def _read_checkpoints(self, store: CheckpointStore) -> dict[str, StreamCheckpoints]:
-        streams = [name for name in self._streams if self._rejected.get(name, Timer()).is_due()]
+        streams = [name for name in self._subscription.streams if self._rejected.get(name, Timer()).is_due()]
         replies = store.read(self._group, streams)
         self._handle_errors({name: reply for name, reply in replies.items() if isinstance(reply, TransportError)})
         found = {name: reply for name, reply in replies.items() if isinstance(reply, StreamCheckpoints)}
@@ -250,7 +248,7 @@ class Checkpointer:
         if is_copy:
             if comparison.refusal and not comparison.is_refused:  # that conflict has ended, and this is a new one
                 self._gateway.query(self._queries.clear_refusal)
-            self._gateway.query(self._queries.refuse, self._published)
+            self._gateway.query(self._queries.refuse, self._subscription.published)
         self._refuse(is_copy or comparison.is_refused, comparison.is_refused_permanently)
 
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
@@ -264,7 +262,7 @@ class Checkpointer:
         raise error
 
     def _take_over(self, stored: StoredCheckpoints) -> None:
-        self._open_gaps(self._published, stored, "restored")
+        self._open_gaps(self._subscription.published, stored, "restored")
         _log.warning(
             "the database of consumer %s lacks commits that its group has acknowledged, after a restore, a failover "
             "or the use of another database; the missing events are requested from the outbox. "

@@ -43,12 +43,17 @@ _REMIND_SECONDS = 3600.0
 
 def register_new_topics(context: WorkerContext, connection: Connection) -> None:
     """Record where the consumer begins in each new topic. Must precede its first read and `Retention.register`."""
-    consumer, ledger = context.consumer, context.gateway.ledger
+    for topic in context.gateway.ledger.gaps.new_topics(connection, context.consumer.topics):
+        record_start(context, connection, streams_of(topic, context.settings.lanes.get(topic, 1)))
+
+
+def record_start(context: WorkerContext, connection: Connection, streams: Sequence[str]) -> None:
+    """Record where the consumer begins in streams that it has not read yet."""
+    consumer = context.consumer
     if consumer.has_queues or (context.capabilities.backfills is None and consumer.start is None):
         return
-    for topic in ledger.gaps.new_topics(connection, consumer.topics):
-        for stream in streams_of(topic, context.settings.lanes.get(topic, 1)):
-            ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
+    for stream in streams:
+        context.gateway.ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
 
 
 def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:

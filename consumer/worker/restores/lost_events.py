@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from consumer.ledger import Connection, DeadLetter, LeasedRetry
@@ -23,11 +23,11 @@ from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
 from consumer.worker.context import WorkerContext
-from consumer.worker.subscription import DAY_SECONDS
+from consumer.worker.subscription import DAY_SECONDS, Subscription
 from outbox.errors import StreamUnusable, TransportError
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Delivery, is_queue, replay_stream, topic_of
+from outbox.transport import Delivery
 from outbox.transport.reports import LOST, LOST_APPLIED
 from outbox.transport.stream.lost import LostEntries, LostEntry
 from outbox.transport.stream.replies import entry_order
@@ -46,14 +46,13 @@ _WAKE_LIMIT = 256
 class LostEventTracker:
     """Follows the lists of one worker's streams. Does nothing for queues, or on a transport without the lists."""
 
-    def __init__(self, context: WorkerContext, streams: Collection[str]) -> None:
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
         self._consumer, self._gateway, self._ledger = context.consumer, context.gateway, context.gateway.ledger
-        self._lists = context.capabilities.lost_entries
+        self._lists = None if context.consumer.has_queues else context.capabilities.lost_entries
         self._queries = LostEvents(self._ledger.consumer, self._ledger.schema)
         self._actions = OperatorActions(self._ledger.consumer, self._ledger.schema)
         self._retention_seconds = context.settings.ledger_retention_days * DAY_SECONDS
-        published = [name for name in streams if name != replay_stream(topic_of(name), self._consumer.name)]
-        self._streams = [name for name in published if not is_queue(name)]
+        self._subscription = subscription
         self._cursors: dict[str, str] = {}
         self._listed_ms: dict[bytes, int] = {}  # when each event was listed by the Redis clock, by its ``id`` field
         self._denial_log = Throttle()
@@ -68,15 +67,17 @@ class LostEventTracker:
         Raises:
             TransportError, DatabaseUnavailable: Repeat the call before processing the deliveries.
         """
-        if self._lists is None or not self._streams:
+        if self._lists is None:
             return
         if not self._cursors:
             stored = self._gateway.query(self._queries.receipts)  # Redis may have lost the lists
             self._listed_ms = {event_id: _milliseconds(receipt) + 1 for event_id, receipt in stored.items()}
-            self._cursors = dict.fromkeys(self._streams, self._oldest_receipt())
+        for name in self._subscription.published:
+            if name not in self._cursors:
+                self._cursors[name] = self._oldest_receipt()
         required = {each.stream for each in deliveries if not isinstance(each, LeasedRetry)}
         wanted = {each.stream for each in deliveries}
-        streams = [name for name in self._streams if all_streams or name in wanted]
+        streams = [name for name in self._subscription.published if all_streams or name in wanted]
         while streams:
             pages = self._lists.read({name: self._cursors[name] for name in streams})
             streams = []
@@ -93,7 +94,7 @@ class LostEventTracker:
         """Delete the listed entries of which the ledger may no longer know."""
         if self._lists is None:
             return
-        for name in self._streams:
+        for name in self._subscription.published:
             try:
                 self._lists.trim(name, self._oldest_receipt())
             except TransportError as error:

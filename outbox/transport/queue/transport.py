@@ -99,7 +99,7 @@ class ListTransport(RelayedTransport):
     # --- relay operations ---
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
-        self._registry.register(streams)
+        self._registry.register(list(map(self.namespace.qualify, streams)))
         super().leave(streams, keep_seconds, oldest, stays_seconds)
 
     def inspect(

@@ -5,6 +5,7 @@
 * `relayed`: the base class of both transports. `pieces` splits oversized batches, and `durability` builds the waits.
 * `scripts`, `replies`: script loading and reply parsing.
 * `lease`: the publisher lease.
+* `outboxes`: the registry of named outboxes.
 * `checkpoints`, `backfill`: consumers' checkpoints and their requests for old events.
 * `acl`: least-privilege users.
 """

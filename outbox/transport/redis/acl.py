@@ -44,10 +44,8 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
     """
     queues = [topic for topic in topics if is_queue(topic)]
     keys = [f"{key_prefix}{{{topic}}}*" for topic in topics]
-    keys += [
-        f"{key_prefix}{{{topic}:*" for topic in topics if not is_queue(topic)
-    ]  # lanes and per-consumer replay streams
-    channels = [f"{key_prefix}{{{queue}}}:*" for queue in queues]
+    keys += [f"{key_prefix}{{{topic}:*" for topic in topics]  # lanes, replay streams and named outboxes
+    channels = [f"{key_prefix}{{{queue}{rest}" for queue in queues for rest in ("}:*", ":*")]
     if not topics:
         keys, channels = [f"{key_prefix}{{*"], [f"{key_prefix}{{queue/*"]
     else:

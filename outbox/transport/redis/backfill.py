@@ -1,8 +1,8 @@
 """The messages through which a consumer requests old events from the relay.
 
 * ``{stream}:backfill`` holds one request per consumer. The relay deletes a request before it serves it.
-* ``{topic:@consumer}:backfill:consumer`` holds one reply per stream. It shares a hash slot with the replay stream, so
-  a failover reverts both together. For a queue, the key is ``{queue/name}:backfill:consumer``.
+* ``{topic:@consumer}:backfill:consumer`` holds one reply per local stream name. It shares a hash slot with the replay
+  stream, so a failover reverts both together. For a queue, the key is ``{queue/name}:backfill:consumer``.
 
 Any message may be lost. The consumer repeats a request until it has the reply.
 """
@@ -17,7 +17,7 @@ import msgspec
 
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
-from outbox.transport.naming import CONSUMER_NAME, replay_stream, topic_of
+from outbox.transport.naming import CONSUMER_NAME, replay_stream_of, unqualified
 from outbox.transport.redis.servers import Servers, run_command
 
 T = TypeVar("T")
@@ -93,12 +93,12 @@ class BackfillChannel:
 
     def reply_to(self, consumer: str, stream: str, request: uuid.UUID) -> BackfillReply | None:
         """Return the reply to a request, if there is one."""
-        (found,) = self._run(b"HMGET", self._replies_key(consumer, stream), stream)
+        (found,) = self._run(b"HMGET", self._replies_key(consumer, stream), unqualified(stream))
         reply = _decode(found, BackfillReply)
         return reply if reply and reply.id == request else None
 
     def delete_reply(self, consumer: str, stream: str) -> None:
-        self._run(b"HDEL", self._replies_key(consumer, stream), stream)
+        self._run(b"HDEL", self._replies_key(consumer, stream), unqualified(stream))
 
     # --- the relay's side ---
 
@@ -136,7 +136,7 @@ class BackfillChannel:
         return f"{self._key_of(stream)}:backfill"
 
     def _replies_key(self, consumer: str, stream: str) -> str:
-        owner = stream if is_queue(stream) else replay_stream(topic_of(stream), consumer)
+        owner = stream if is_queue(stream) else replay_stream_of(stream, consumer)
         return f"{self._key_of(owner)}:backfill:{consumer}"
 
     def _run(self, command: bytes, key: str, *arguments: Any) -> Any:

@@ -27,12 +27,14 @@ from outbox.errors import (
     TransportUnavailable,
 )
 from outbox.transport.capabilities import Capabilities
+from outbox.transport.naming import Namespace
 from outbox.transport.redis.backfill import BackfillChannel
 from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
 from outbox.transport.redis.lease import Leases
+from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
@@ -63,6 +65,8 @@ class RelayedTransport:
         self._pieces = PiecePublisher(lambda stream, arguments: self._script(self._PUBLISH, [(stream, arguments)])[0])
         self.backfills = BackfillChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
+        self.outboxes = OutboxRegistry(self._servers, prefix)
+        self.namespace = Namespace()
 
     @classmethod
     def from_url(
@@ -86,7 +90,17 @@ class RelayedTransport:
 
     @property
     def capabilities(self) -> Capabilities:
-        return Capabilities(checkpoints=self.checkpoints, backfills=self.backfills, leases=self.leases)
+        return Capabilities(
+            checkpoints=self.checkpoints,
+            backfills=self.backfills,
+            leases=self.leases,
+            outboxes=self.outboxes,
+            select_namespace=self.select_namespace,
+        )
+
+    def select_namespace(self, namespace: Namespace) -> None:
+        """See `Capabilities.select_namespace`."""
+        self.namespace = namespace
 
     def close(self) -> None:
         self._servers.close()
@@ -270,7 +284,7 @@ class RelayedTransport:
         return [*replies, *retried[len(uncached) :]]
 
     def _key(self, stream: str) -> str:
-        return f"{self._prefix}{{{stream}}}"
+        return f"{self._prefix}{{{self.namespace.qualify(stream)}}}"
 
     def _command(self, stream: str, *command: Any) -> Any:
         """Run one command on the stream's server."""

@@ -1,0 +1,44 @@
+"""SQL for ``consumer_outboxes``: the outboxes that a consumer has found for each topic.
+
+Invariant: rows are never deleted, so an outbox that returns after its retirement is not mistaken for a new one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from consumer.ledger.statements import Connection, ConsumerQueries
+from outbox.transport.naming import qualified, streams_of
+
+
+@dataclass(frozen=True, slots=True)
+class KnownOutbox:
+    """An outbox of one topic. The unnamed outbox has an empty name."""
+
+    topic: str
+    name: str
+    lanes: int
+    retired: bool = False
+
+    @property
+    def streams(self) -> list[str]:
+        """The qualified names of its lanes."""
+        return [qualified(stream, self.name) for stream in streams_of(self.topic, self.lanes)]
+
+
+class KnownOutboxes(ConsumerQueries):
+    """The outboxes of one consumer. Both statements use the primary key."""
+
+    def all(self, connection: Connection) -> list[KnownOutbox]:
+        statement = "SELECT topic, outbox, lanes, retired FROM {consumer_outboxes} WHERE consumer = %s ORDER BY 1, 2"
+        return [KnownOutbox(*row) for row in self._run(connection, statement, (self.consumer,))]
+
+    def save(self, connection: Connection, outbox: KnownOutbox) -> None:
+        statement = """
+            INSERT INTO {consumer_outboxes} (consumer, topic, outbox, lanes, retired)
+            VALUES (%(consumer)s, %(topic)s, %(name)s, %(lanes)s, %(retired)s)
+            ON CONFLICT (consumer, topic, outbox) DO UPDATE SET lanes = excluded.lanes, retired = excluded.retired
+        """
+        self._transact(
+            connection, statement, topic=outbox.topic, name=outbox.name, lanes=outbox.lanes, retired=outbox.retired
+        )

@@ -1,0 +1,179 @@
+"""Name the outbox, and make it known to consumers.
+
+A named outbox publishes each topic to streams of its own, so every stream still has one writer. The relay and its
+tables use local stream names; the transport qualifies them (see `outbox.transport.naming`).
+
+Invariants:
+
+* A name is claimed in Redis before it is stored, so a database that is refused a name can still take another.
+* A topic's known consumers are declared before the topic is registered. Nothing is trimmed until they have all arrived.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from outbox.errors import SettingsError, StreamUnusable, TransportError
+from outbox.relay.context import RelayContext
+from outbox.relay.streams import Streams
+from outbox.scheduler import Timer
+from outbox.store import Connection, Group, Store
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import Transport, is_queue, topic_of
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.naming import Namespace
+from outbox.transport.redis.outboxes import OutboxRegistry
+
+_log = logging.getLogger("outbox.relay")
+
+#: Interval between registrations.
+_REGISTER_SECONDS = 5.0
+_REMIND_SECONDS = 60.0
+
+
+class Registrar:
+    """Owns the relay's `RelayContext.namespace`, and keeps a named outbox in the registry."""
+
+    def __init__(self, context: RelayContext, streams: Streams) -> None:
+        self._context, self._streams = context, streams
+        self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
+        self._timer, self._failure_log = Timer(), Throttle(_REMIND_SECONDS)
+        self._stream_count = 0  # at the last registration
+
+    def load(self, connection: Connection) -> None:
+        """Use the stored name. Must precede any use of the streams.
+
+        Raises:
+            SettingsError: ``OUTBOX_NAME`` differs from it.
+        """
+        self._select(self._store.names.namespace(connection, self._context.settings.name))
+
+    def claim(self, connection: Connection) -> None:
+        """Claim the name, and store it on first use. Call it only while this database holds the lease.
+
+        Raises:
+            SettingsError: Another database has the name.
+        """
+        name = self._context.settings.name
+        if name and not self._context.namespace.outbox:
+            self._select(assign_name(self._store, connection, self._context.transport, name))
+            kept = ", ".join(sorted(self._context.namespace.unnamed_topics))
+            _log.info(
+                "this outbox is now named %s%s",
+                name,
+                f"; these topics keep their unnamed streams: {kept}" if kept else "",
+                extra={"action": "outbox_named", "outbox": name},
+            )
+        self._verify_claim(connection)
+        self._timer.trigger()
+
+    def run_due(self) -> None:
+        """Register the outbox for its topics, periodically and after it has published to a new stream."""
+        namespace = self._context.namespace
+        if not namespace.outbox or not (self._timer.is_due() or len(self._streams) != self._stream_count):
+            return
+        connection, lanes = self._context.connect(), self._context.settings.lanes
+        self._verify_claim(connection)
+        streams = [name for name in {*self._streams, *self._streams.declared} if namespace.is_named(name)]
+        self._declare_consumers(connection, streams)
+        topics = {topic: lanes.get(topic, 1) for topic in map(topic_of, streams)}
+        errors = _registry(self._context.transport).register(namespace.outbox, topics)
+        self._timer.reset(_REGISTER_SECONDS)
+        self._stream_count = len(self._streams)
+        for topic, error in errors.items():
+            if self._failure_log.allows(topic):
+                _log.warning(
+                    "cannot register outbox %s for topic %s, so consumers that have not found it yet cannot: %s",
+                    namespace.outbox,
+                    topic,
+                    error,
+                    extra={"action": "registration_failed", "topic": topic},
+                )
+
+    def _select(self, namespace: Namespace) -> None:
+        if namespace != self._context.namespace:
+            select_namespace(self._context.transport, namespace)
+            self._context.namespace = namespace
+
+    def _verify_claim(self, connection: Connection) -> None:
+        if name := self._context.namespace.outbox:
+            with suppress(StreamUnusable):  # one node of a cluster; each stream also records its owner
+                if not _registry(self._context.transport).claim(name, self._store.epochs.identity(connection)):
+                    raise name_taken(name)
+
+    def _declare_consumers(self, connection: Connection, streams: list[str]) -> None:
+        """Declare a group for each consumer that has reported a stream's topic. A queue keeps its jobs without one."""
+        reports = capabilities_of(self._context.transport).reports
+        missing = [
+            Group(stream, consumer.name, 0)
+            for consumer in (reports.read().values() if reports else ())
+            for stream in streams
+            if topic_of(stream) in consumer.topics
+            and not is_queue(stream)
+            and consumer.name not in self._streams.declared.get(stream, {})
+        ]
+        if missing:
+            self._context.store.groups.save(connection, missing)
+            self._streams.load_groups(connection)
+
+
+def propose_namespace(store: Store, connection: Connection, transport: Transport, name: str) -> Namespace:
+    """Return the namespace that an unnamed outbox would get with this name. Read-only.
+
+    It keeps the unnamed streams that it has used. Their entries and consumers therefore need not move.
+    """
+    identity = store.epochs.identity(connection)
+    consumed = {group.stream for group in store.groups.all(connection)}
+    streams = sorted(consumed.union(head.stream for head in store.batches.heads(connection)))
+    used, foreign = set[str](), set[str]()
+    for stream, owner in transport.owners(streams).items():
+        if isinstance(owner, TransportError):
+            raise owner
+        if owner and owner != identity:
+            foreign.add(topic_of(stream))
+        elif owner or stream in consumed:
+            used.add(topic_of(stream))
+    return Namespace(name, frozenset(used - foreign))
+
+
+def assign_name(store: Store, connection: Connection, transport: Transport, name: str) -> Namespace:
+    """Claim a name for an unnamed outbox and store it.
+
+    Raises:
+        SettingsError: Another database has the name, or a concurrent call has stored another one.
+    """
+    proposed = propose_namespace(store, connection, transport, name)
+    if not _registry(transport).claim(name, store.epochs.identity(connection)):
+        raise name_taken(name)
+    store.names.save(connection, proposed)
+    return store.names.namespace(connection, name)
+
+
+def select_namespace(transport: Transport, namespace: Namespace) -> None:
+    """Make the transport address an outbox's streams by their local names."""
+    select = capabilities_of(transport).select_namespace
+    if select is None:
+        raise _unsupported(transport)
+    select(namespace)
+
+
+def name_taken(name: str) -> SettingsError:
+    """Return the error for a name that another outbox has claimed."""
+    return SettingsError(
+        f"OUTBOX_NAME: the outbox in another database is already named {name!r}, so this one does not publish, and "
+        "keeps its events. Give each database its own name. If this database replaces the other, run: outbox new-epoch"
+    )
+
+
+def _registry(transport: Transport) -> OutboxRegistry:
+    if (registry := capabilities_of(transport).outboxes) is None:
+        raise _unsupported(transport)
+    return registry
+
+
+def _unsupported(transport: Transport) -> SettingsError:
+    return SettingsError(
+        f"OUTBOX_NAME: transport {type(transport).__name__} does not support named outboxes. If it wraps another "
+        "transport, forward that transport's `capabilities` attribute"
+    )

@@ -1,0 +1,38 @@
+"""The outbox's name. Invariant: it is stored once and never changed."""
+
+from __future__ import annotations
+
+from outbox.errors import SettingsError
+from outbox.store.statements import Connection, Statements
+from outbox.transport.naming import Namespace
+
+
+class NameQueries:
+    """Queries on ``outbox_name``."""
+
+    def __init__(self, statements: Statements) -> None:
+        self._sql = statements
+
+    def namespace(self, connection: Connection, expected: str | None = None) -> Namespace:
+        """Return the stored name, or the unnamed outbox's namespace if there is none.
+
+        Args:
+            expected: The value of ``OUTBOX_NAME``.
+
+        Raises:
+            SettingsError: Another name is stored.
+        """
+        row = connection.execute(self._sql("SELECT name, unnamed_topics FROM {outbox_name}")).fetchone()
+        if row and expected not in (None, row[0]):
+            raise SettingsError(
+                f"OUTBOX_NAME is {expected!r}, but the outbox in this database is named {row[0]!r}, and its consumers "
+                f"know it by that name. Set OUTBOX_NAME={row[0]}, or check DATABASE_URL"
+            )
+        return Namespace(row[0], frozenset(row[1])) if row else Namespace()
+
+    def save(self, connection: Connection, namespace: Namespace) -> None:
+        """Store a name, unless one is stored."""
+        connection.execute(
+            self._sql("INSERT INTO {outbox_name} (name, unnamed_topics) VALUES (%s, %s) ON CONFLICT DO NOTHING"),
+            (namespace.outbox, sorted(namespace.unnamed_topics)),
+        )

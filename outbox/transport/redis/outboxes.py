@@ -1,0 +1,98 @@
+"""The registry of named outboxes.
+
+* ``{topic}:outboxes`` has one field per outbox of a topic or queue: its lane count, a space, and the Redis time of its
+  last registration in seconds, or ``retired``. The unnamed outbox appears only when retired, with an empty name.
+* ``{:lease:name=NAME}`` holds the identity of the outbox that has a name.
+
+Redis may lose both. Relays write them again, and consumers store what they have found.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from outbox.envelope.validation import OUTBOX_NAME_PATTERN
+from outbox.errors import TransportError
+from outbox.transport.redis.lease import LEASE_PREFIX
+from outbox.transport.redis.servers import Servers, run_command
+
+#: An outbox must stay registered while Redis is full.
+_FLAGS = "#!lua flags=allow-oom\n"
+_REGISTER = _FLAGS + "return redis.call('HSET', KEYS[1], ARGV[1], ARGV[2] .. ' ' .. redis.call('TIME')[1])"
+_CLAIM = f"""{_FLAGS}
+if ARGV[2] == 'force' or redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSET', KEYS[1], 'outbox', ARGV[1]) end
+return redis.call('HMGET', KEYS[1], 'outbox')[1]
+"""
+_ENTRY = re.compile(rf"({OUTBOX_NAME_PATTERN}|)=([1-9]\d{{0,3}}) (\d{{1,12}}|retired)", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """An outbox's entry for one topic.
+
+    Attributes:
+        registered_at: When a relay last renewed the entry, in Unix seconds by the Redis clock. None if it is retired.
+    """
+
+    lanes: int
+    registered_at: int | None
+
+
+class OutboxRegistry:
+    """Reads and writes the registry. Every method may raise `TransportError`."""
+
+    def __init__(self, servers: Servers, prefix: str) -> None:
+        self._servers, self._prefix = servers, prefix
+
+    def read(self, topics: Sequence[str]) -> dict[str, dict[str, Registration] | TransportError]:
+        """Return each topic's outboxes by name, in one round trip. Malformed entries are ignored."""
+        keys = list(map(self._key, topics))
+        replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
+        return {
+            topic: reply if isinstance(reply, TransportError) else _parse(reply)
+            for topic, reply in zip(topics, replies, strict=True)
+        }
+
+    def register(self, name: str, lanes: Mapping[str, int]) -> dict[str, TransportError]:
+        """Register an outbox for topics with the given lane counts. Return the errors by topic."""
+        keys = {topic: self._key(topic) for topic in lanes}
+        calls = [(key, (b"EVAL", _REGISTER, 1, key, name, lanes[topic])) for topic, key in keys.items()]
+        replies = zip(keys, self._servers.run(calls) if calls else [], strict=True)
+        return {topic: reply for topic, reply in replies if isinstance(reply, TransportError)}
+
+    def retire(self, name: str, topic: str, lanes: int) -> None:
+        """Tell a topic's consumers to stop reading an outbox, until it registers again."""
+        run_command(self._servers, self._key(topic), (b"HSET", self._key(topic), name, f"{lanes} retired"))
+
+    def claim(self, name: str, identity: str, *, force: bool = False) -> bool:
+        """Reserve a name for the outbox with this `EpochQueries.identity`. Return False if another one has it."""
+        key = self._claim_key(name)
+        holder = run_command(self._servers, key, (b"EVAL", _CLAIM, 1, key, identity, "force" if force else ""))
+        return bool(holder == identity.encode())
+
+    def holder(self, name: str) -> str | None:
+        """Return the identity of the outbox that has claimed a name, if any."""
+        key = self._claim_key(name)
+        (found,) = run_command(self._servers, key, (b"HMGET", key, "outbox"))
+        return found.decode(errors="replace") if found else None
+
+    def _key(self, topic: str) -> str:
+        return f"{self._prefix}{{{topic}}}:outboxes"
+
+    def _claim_key(self, name: str) -> str:
+        return f"{self._prefix}{{{LEASE_PREFIX}name={name}}}"
+
+
+def _parse(reply: Any) -> dict[str, Registration]:
+    pairs: Iterable[tuple[bytes, bytes]] = (
+        reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)  # RESP3, RESP2
+    )
+    entries = (_ENTRY.fullmatch((name + b"=" + value).decode(errors="replace")) for name, value in pairs)
+    return {
+        entry[1]: Registration(int(entry[2]), None if entry[3] == "retired" else int(entry[3]))
+        for entry in entries
+        if entry
+    }
