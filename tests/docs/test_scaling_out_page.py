@@ -1,0 +1,66 @@
+"""Run the examples of docs/operations/scaling-out.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from outbox import Event, record
+from outbox.postgres import schema
+from outbox.relay import Relay
+from outbox.settings import RelaySettings
+from pytest_outbox import new_database
+from tests.support.cluster import Cluster
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
+
+PAGE = "docs/operations/scaling-out.md"
+
+
+@pytest.mark.long
+def test_consumer_applies_the_events_of_two_shards_on_a_cluster(
+    empty_databases: Callable[[], str], tmp_path: Path
+) -> None:
+    (tmp_path / "pay.py").write_text(shown(PAGE, "producer"))
+    (tmp_path / "statements.py").write_text(shown(PAGE, "consumer"))
+    urls = {name: empty_databases() for name in ("EU_URL", "US_URL", "DATABASE_URL")}
+    commands = re.sub(r"^\$ ", "", shown(PAGE, "run"), flags=re.MULTILINE)
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    with Cluster(replicas=False) as cluster, psycopg.connect(urls["DATABASE_URL"], autocommit=True) as db:
+        db.execute(shown(PAGE, "table").encode())
+        environment = os.environ | urls | {"PATH": path, "REDIS_URL": cluster.url}
+        shell = subprocess.Popen(["bash", "-ec", commands], cwd=tmp_path, env=environment, start_new_session=True)
+        try:
+            eventually(lambda: db.execute("SELECT FROM lines").rowcount >= 2)
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
+            shell.wait()
+        assert db.execute("SELECT * FROM lines ORDER BY shard").fetchall() == [("eu", "w1", 50), ("us", "w4", 50)]
+
+
+def test_copy_with_new_outbox_tables_publishes_under_its_own_name(
+    postgres_url: str, database_url: str, redis_url: str, prefix: str
+) -> None:
+    def publish_one(url: str, name: str) -> int:
+        with psycopg.connect(url) as connection:
+            record(connection, Event(topic="payments", type="payment.received", payload={}))
+        settings = RelaySettings(database_url=url, redis_url=redis_url, key_prefix=prefix, name=name)
+        with closing(Relay(settings)) as relay:
+            return eventually(lambda: relay.run_once().published)
+
+    assert publish_one(database_url, "eu") == 1
+    with new_database(postgres_url, template=database_url.rpartition("/")[2]) as copy:
+        with psycopg.connect(copy) as connection:
+            connection.execute(shown(PAGE, "reset").encode())
+        schema.upgrade(copy, "outbox")
+        assert publish_one(copy, "us") == 1
+    assert publish_one(database_url, "eu") == 1
