@@ -32,6 +32,7 @@ from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
 from outbox.transport import JobState, ListTransport, Settled, Transport, queue_of
+from outbox.transport.naming import outbox_of, qualified
 
 _log = logging.getLogger("consumer.jobs")
 
@@ -98,7 +99,9 @@ def cancel(
         return Cancelled(JOB_STATUS.get(before, "completed"))
     try:
         if before == "waiting":
-            transport.settle(QUEUE_PREFIX + queue, {job_id: Settled("cancelled")})
+            state = transport.job(queue, job_id) if isinstance(transport, ListTransport) else None
+            stream = qualified(QUEUE_PREFIX + queue, state.outbox if state else None)
+            transport.settle(stream, {job_id: Settled("cancelled")})
         else:
             before = transport.cancel(queue, job_id)
     except TransportError as error:
@@ -129,6 +132,12 @@ class JobDetails:
     outcomes: dict[str, str]
     waiting: list[tuple[str, FailedMessage, list[bytes]]]
     dead: list[tuple[str, FailedMessage, list[bytes]]]
+
+    @property
+    def outbox(self) -> str | None:
+        """The named outbox that published it, if known."""
+        stored = (outbox_of(failure.stream) for _, failure, _ in self.waiting + self.dead)
+        return next(stored, self.state.outbox if self.state else None)
 
     def __bool__(self) -> bool:
         return bool(self.state or self.outcomes or self.waiting or self.dead)

@@ -19,6 +19,7 @@ from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of
+from outbox.transport.naming import outbox_of
 
 #: Unicode categories: controls, format characters (such as bidirectional overrides), line and paragraph separators.
 _UNSAFE_CATEGORIES = {"Cc", "Cf", "Zl", "Zp"}
@@ -60,6 +61,7 @@ def failure_line(item: FailedMessage) -> str:
         format_count(item.attempts, "attempt"),
         _error_summary(item),
         f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
+        *_outbox_column(outbox_of(item.stream)),
     ]
     if item.cut:
         columns.append("truncated")
@@ -68,6 +70,10 @@ def failure_line(item: FailedMessage) -> str:
     if item.give_up_at is not None:
         columns.append(f"until {format_time(item.give_up_at)}")
     return "  ".join(columns)
+
+
+def _outbox_column(outbox: str | None) -> list[str]:
+    return [f"outbox {plain(outbox)}"] if outbox else []
 
 
 def _error_summary(item: FailedMessage) -> str:
@@ -94,7 +100,7 @@ def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str,
         del found[name]
     if not traceback:
         del found["traceback"]
-    return found | {"causes": item.causes or []}
+    return found | {"causes": item.causes or [], "outbox": outbox_of(item.stream)}
 
 
 def _error_lines(item: FailedMessage) -> Iterator[str]:
@@ -219,6 +225,7 @@ def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
             plain(_wire(item, "type")),
             f"key {plain(_wire(item, 'subject'))}",
             *_state_phrases(item),
+            *_outbox_column(item.outbox),
         ]
         return f"{item.status:9}  {'  '.join(columns)}"
     status, _, failure = item
@@ -233,6 +240,7 @@ def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
         f"dead letter {failure.number}"
         if status == "failed"
         else f"next attempt {_optional_time(failure.next_attempt_at)}",
+        *_outbox_column(outbox_of(failure.stream)),
     ]
     return f"{status:9}  {'  '.join(columns)}"
 
@@ -245,6 +253,7 @@ def _redis(state: JobState) -> dict[str, Any]:
     }
     return {
         "queue": state.queue,
+        "outbox": state.outbox,
         "id": str(state.id),
         "status": state.status,
         "type": _wire(state, "type"),
@@ -287,6 +296,7 @@ def job_record(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> 
             known["result"] = json.loads(item.state.result)
     return {
         "queue": queue,
+        "outbox": item.outbox,
         "id": str(item.id),
         "status": status_of(item),
         "redis": known,
@@ -302,6 +312,8 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
     """Yield the lines of a job's detail view."""
     state = item.state
     yield f"job {item.id} of queue {queue}: {status_of(item)}"
+    if item.outbox:
+        yield f"  outbox    {plain(item.outbox)}"
     if admin.redis_error:
         yield f"  Redis     unavailable: {admin.redis_error}"
     elif state is None:

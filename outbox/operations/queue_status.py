@@ -16,7 +16,7 @@ from outbox.transport import Marker, queue_of
 
 
 def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[QueueStatus]:
-    """Return every queue in Redis or the outbox, ordered by name. Read-only.
+    """Return this outbox's queues in Redis or PostgreSQL, ordered by name. Read-only.
 
     Args:
         consumer_schema: See `status`.
@@ -40,9 +40,10 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
             delayed, running, _ = (kept.pop(status, 0) for status in ("delayed", "running", "ready"))
             kept.pop("waiting", None)  # PostgreSQL is authoritative for this count
             consumer = state.group or min(groups.get(stream, ()), default=None)
-            failures = None if dead is None else dead[stream], None if waiting is None else waiting[stream]
+            source = transport.namespace.qualify(stream)  # as consumers name it
+            failures = None if dead is None else dead[source], None if waiting is None else waiting[source]
             if consumer in reports and consumer not in local:
-                failures = reported_counts(reports[consumer], stream)
+                failures = reported_counts(reports[consumer], source)
             statuses.append(
                 QueueStatus(
                     state.queue,

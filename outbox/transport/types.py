@@ -185,6 +185,7 @@ class JobState:
         by: The process that owns or last owned the job.
         deadline: Time the claim expires unless renewed.
         fields: As in `Delivery`, without ``data`` once the job has finished.
+        outbox: As in `Envelope`.
     """
 
     queue: str
@@ -200,6 +201,7 @@ class JobState:
     result: bytes | None
     error: str | None
     fields: Mapping[bytes, bytes]
+    outbox: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +216,7 @@ class QueueState:
         next_due: Due time of the next delayed job, if any.
         group: The owning consumer, or None if no consumer has opened the queue.
         ready: Ready jobs per priority.
+        outbox: The named outbox whose part of the queue this is, if any.
     """
 
     queue: str
@@ -223,6 +226,7 @@ class QueueState:
     next_due: datetime | None
     group: str | None
     ready: Mapping[str, int] = field(default_factory=dict)
+    outbox: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

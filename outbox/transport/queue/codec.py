@@ -10,6 +10,7 @@ from typing import Any
 
 from outbox.envelope import Event
 from outbox.telemetry import tracing as otel
+from outbox.transport.naming import outbox_of, queue_of
 from outbox.transport.types import Delivery, GroupState, JobState, Marker, QueueState, Settled, StreamState
 
 
@@ -47,13 +48,13 @@ def _parse_timestamp(value: bytes | None) -> datetime | None:
         return None
 
 
-def parse_job_state(queue: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
+def parse_job_state(stream: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
     internal = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
     wire_fields = _wire_fields(fields)
     priority = wire_fields.get(b"priority", b"normal").decode(errors="replace")
     error = internal.get(b":error")
     return JobState(
-        queue,
+        queue_of(stream),
         uuid.UUID(decode_text(job_id)),
         decode_text(internal[b":status"]),
         _parse_timestamp(internal.get(b":since")),
@@ -66,6 +67,7 @@ def parse_job_state(queue: str, job_id: bytes, deadline: bytes, fields: Sequence
         internal.get(b":result"),
         None if error is None else decode_text(error),
         wire_fields,
+        outbox_of(stream),
     )
 
 
@@ -108,7 +110,7 @@ def parse_stream_state(
     )
 
 
-def parse_queue_state(queue: str, state: Sequence[Any]) -> QueueState:
+def parse_queue_state(stream: str, state: Sequence[Any]) -> QueueState:
     group, running = state[3:5]
     high, normal, low, delayed, orphaned, oldest, due, finished, now = state[9:]
     counts = {"ready": high + normal + low, "delayed": delayed, "running": running}
@@ -116,7 +118,14 @@ def parse_queue_state(queue: str, state: Sequence[Any]) -> QueueState:
     oldest_ready_seconds = max(0.0, (float(now) - float(oldest)) / 1000) if oldest else None
     ready = {"high": high, "normal": normal, "low": low}
     return QueueState(
-        queue, counts, orphaned, oldest_ready_seconds, _parse_timestamp(due), decode_text(group) or None, ready
+        queue_of(stream),
+        counts,
+        orphaned,
+        oldest_ready_seconds,
+        _parse_timestamp(due),
+        decode_text(group) or None,
+        ready,
+        outbox_of(stream),
     )
 
 

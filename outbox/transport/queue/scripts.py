@@ -6,8 +6,8 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
-from outbox.transport.naming import queue_of
 from outbox.transport.redis.scripts import Script, ScriptRunner
 
 _log = logging.getLogger("outbox.transport.list")
@@ -61,7 +61,7 @@ class QueueScripts:
                 _log.log(
                     level,
                     "skipping queue %s: %s",
-                    queue_of(stream),
+                    stream.removeprefix(QUEUE_PREFIX),
                     reply,
                     extra={"action": "queue_failed", "stream": stream},
                 )

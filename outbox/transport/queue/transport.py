@@ -28,6 +28,7 @@ import redis
 from outbox.envelope import Event, wire
 from outbox.errors import StreamUnusable, TransportError
 from outbox.transport.capabilities import Capabilities
+from outbox.transport.naming import Namespace
 from outbox.transport.queue.admin import JobAdministration
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
@@ -60,6 +61,8 @@ _COMPLETED = Settled("completed")
 class ListTransport(RelayedTransport):
     """Queues on Redis 7.0 or newer, or Valkey, standalone or clustered.
 
+    `job`, `jobs`, `cancel` and `queues` cover every outbox, unless `select_namespace` has selected one.
+
     Args:
         claim_seconds: Time until a claim expires unless renewed.
         kept: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
@@ -85,12 +88,16 @@ class ListTransport(RelayedTransport):
         self._reader = QueueReader(self._servers, self._script, self._key, claim_ms, kept)
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
-        self._admin = JobAdministration(self._scripts, self._registry, kept)
+        self._admin = JobAdministration(self._scripts, self._registry, self.outboxes, kept)
         self.delays = QueueDelays(self._scripts)
 
     @property
     def capabilities(self) -> Capabilities:
         return replace(super().capabilities, delays=self.delays)
+
+    def select_namespace(self, namespace: Namespace) -> None:
+        super().select_namespace(namespace)
+        self._admin.namespace = namespace
 
     def close(self) -> None:
         self._reader.close()
@@ -268,7 +275,7 @@ class ListTransport(RelayedTransport):
         """List jobs by status: unstarted jobs in queue order, finished jobs newest first.
 
         Args:
-            after: Number of jobs to skip.
+            limit, after: Number of jobs to return and to skip, per outbox.
 
         Raises:
             TransportError: The queue cannot be read.
@@ -286,7 +293,7 @@ class ListTransport(RelayedTransport):
         return self._admin.cancel(queue, job_id)
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
-        """Return the installation's queues, sorted by name. Unreadable queues are logged and skipped.
+        """Return each outbox's queues, sorted by name. Unreadable queues are logged and skipped.
 
         Args:
             also: Additional queue names that may not be registered yet.
