@@ -8,7 +8,7 @@ WORKERS ?= --numprocesses=4 --dist=loadgroup
 READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs fire crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -87,6 +87,9 @@ soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS
 
 soak-jobs: $(READY)  ## kill job producers, relays and workers at random: make soak-jobs SECONDS=60 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.fire $(SECONDS) $(ARGS)
+
+soak-shards: $(READY)  ## fail three outboxes of one topic independently: make soak-shards SECONDS=600
+	@$(BIN)/python -m tests.faults.soak.shards $(SECONDS) $(ARGS)
 
 models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
 	@$(BIN)/python -m tests.proof.models $(ARGS)

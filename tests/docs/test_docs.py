@@ -176,7 +176,10 @@ def test_help_wraps_at_the_terminal_width() -> None:
     assert "timed out and unfinished deliveries were released." in result.stdout
 
 
-@pytest.mark.parametrize(("module", "heading"), [("soak", "Soak test"), ("fire", "Job crash test")])
+@pytest.mark.parametrize(
+    ("module", "heading"),
+    [("soak", "Soak test"), ("soak.shards", "Soak test with several outboxes"), ("fire", "Job crash test")],
+)
 def test_documented_fault_injection_options_exist(module: str, heading: str) -> None:
     page = (ROOT / "docs/explanation/evidence.md").read_text()
     section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]

@@ -12,9 +12,12 @@ from tests.faults import sabotage
 from tests.faults.soak import restores, scenarios
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
+from tests.faults.soak.invariants import APPLIED_TWICE, LOST
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.network import Fault
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
+from tests.faults.soak.shards.run import ISOLATED, ShardSoak
+from tests.faults.soak.shards.verdict import OUT_OF_ORDER, PHANTOMS, WRONG_OUTBOX
 from tests.proof.sabotage import SABOTAGES
 
 #: Transactions per fault. Bounding them keeps the work independent of the machine's speed.
@@ -133,3 +136,30 @@ def test_key_order_holds_under_faults() -> None:
 def test_every_invariant_holds_on_the_applications_connections() -> None:
     with WithoutScenarios(pooled=True, concurrency=4, joined=True) as soak:
         run_each_fault_once(soak)
+
+
+#: A change to the effects that violates each invariant, and no other.
+FORGERIES = {
+    LOST: "DELETE FROM public.effects WHERE outbox = 'eu' AND version = 1",
+    APPLIED_TWICE: "INSERT INTO public.effects (event_id) SELECT event_id FROM public.effects LIMIT 1",
+    OUT_OF_ORDER: "UPDATE public.effects SET number = DEFAULT WHERE outbox = 'eu' AND version = 1",
+    WRONG_OUTBOX: "UPDATE public.effects SET outbox = NULL WHERE outbox = 'eu'",
+    PHANTOMS: "INSERT INTO public.effects (event_id) VALUES (gen_random_uuid())",
+}
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_every_invariant_holds_while_outboxes_fail_independently() -> None:
+    with ShardSoak(seed=1) as soak:
+
+        def violated() -> list[str]:
+            return [name for name, number in soak.violations().items() if number]
+
+        soak.run(0, max_pause_seconds=0.5)
+        assert violated() == []
+        assert soak.facts[ISOLATED] == 5  # one outage of each kind
+        for name, forgery in FORGERIES.items():
+            with soak.ledger.transaction(force_rollback=True):
+                soak.ledger.execute(forgery)
+                assert violated() == [name]

@@ -6,8 +6,8 @@ import random
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 
 Process = subprocess.Popen[bytes]
 
@@ -54,12 +54,16 @@ class Deployment:
             time.sleep(self._rng.uniform(0, 1))
             self._stop(self.processes.pop(0), signal.SIGTERM)
 
+    def killed(self) -> AbstractContextManager[None]:
+        """Kill all processes, and replace them after the block."""
+        return self.stopped((signal.SIGKILL,))
+
     @contextmanager
-    def stopped(self) -> Iterator[None]:
-        """Stop all processes during the block, each gracefully or by force."""
+    def stopped(self, signals: Sequence[signal.Signals] = (signal.SIGTERM, signal.SIGKILL)) -> Iterator[None]:
+        """Stop all processes during the block, each with one of the signals."""
         number = len(self.processes)
         while self.processes:
-            self._stop(self.processes.pop(), self._rng.choice((signal.SIGTERM, signal.SIGKILL)))
+            self._stop(self.processes.pop(), self._rng.choice(signals))
         try:
             yield
         finally:

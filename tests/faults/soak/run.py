@@ -46,7 +46,7 @@ _BARRIER_ATTEMPTS = 10
 #: Exit code of `consumer reconcile` if it found missing or extra events.
 _DIFFERENCES = 3
 #: Settings of every process. Short intervals let each fault take effect before the next one.
-_ENVIRONMENT = {
+ENVIRONMENT = {
     "OUTBOX_BATCH_ROWS": "50",
     "OUTBOX_TRIM_SECONDS": "1",
     "OUTBOX_STREAM_KEEP_SECONDS": "1",
@@ -180,7 +180,7 @@ class Soak:
 
     def _start(self, command: Sequence[str], database_url: str, log: Path | None, **environment: str) -> Process:
         environment |= {"DATABASE_URL": database_url, "OUTBOX_LANES": f"{TOPIC}={self.servers.lanes}"}
-        return self.harness.start(*command, log=log or self._log, **(_ENVIRONMENT | environment))
+        return self.harness.start(*command, log=log or self._log, **(ENVIRONMENT | environment))
 
     # --- faults ---
 
