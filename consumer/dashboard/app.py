@@ -47,6 +47,8 @@ def create_app(
 
     @app.context_processor
     def template_context() -> dict[str, Any]:
-        return {"read_only": settings.dashboard_read_only}
+        snapshot = cache.snapshot.cached
+        name = snapshot.found.status.outbox if snapshot else settings.name
+        return {"read_only": settings.dashboard_read_only, "outbox_name": name}
 
     return app

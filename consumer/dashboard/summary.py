@@ -201,6 +201,8 @@ DETAIL_PAGES: Final = {
     "topic-unread": None,
     "group-behind": None,
     "consumer-absent": None,
+    "consumer-outdated": None,
+    "outbox-absent": None,
     "consumer-stalled": None,
     "consumer-failing": None,
     "consumer-retrying": None,

@@ -120,6 +120,8 @@ def top(
         "published": rates.published,
         "applied": applied,
     }
+    if name := found.found.status.outbox:
+        record["outbox"] = name
     typer.echo(json.dumps(record, indent=2))
 
 

@@ -126,7 +126,8 @@ def replay(
             chosen = replays.survey(store, connection, selection)
         total = sum(found.events for found in chosen)
         recipients = f"consumer {group} only" if group else "all consumers"
-        typer.echo(f"{format_count(total, 'event')} selected for replay to {recipients}", err=as_json)
+        source = f" of outbox {transport.namespace.outbox}" if transport.namespace.outbox else ""
+        typer.echo(f"{format_count(total, 'event')}{source} selected for replay to {recipients}", err=as_json)
         for found in chosen:
             streams = (
                 [replay_stream(found.topic, group)]

@@ -35,7 +35,8 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
     if found.memory_share is not None:
         memory = f"{found.memory_share:.0%} used"
     relays = "?" if found.relays is None else found.relays
-    yield f"relays {relays} · epoch {found.epoch} · Redis memory: {memory}"
+    name = f"outbox {found.outbox} · " if found.outbox else ""
+    yield f"{name}relays {relays} · epoch {found.epoch} · Redis memory: {memory}"
     if found.redis_error:
         yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):

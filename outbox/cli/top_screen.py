@@ -93,7 +93,7 @@ class Screen:
     def _title(self, last: StatusSnapshot) -> Text:
         status = last.found.status
         words = [
-            f"outbox {self.schema}",
+            f"outbox {status.outbox} (schema {self.schema})" if status.outbox else f"outbox {self.schema}",
             time.strftime("%H:%M:%S"),
             f"relays {'?' if status.relays is None else status.relays}",
             f"{unsealed(last.found):,} awaiting a relay",

@@ -111,6 +111,8 @@ _MARKS = {"done": " ", "open": "…", "wrong": "!", "unknown": "?"}
 
 def _trace_lines(found: Trace) -> Iterator[str]:
     event = found.event
+    if found.outbox:
+        yield f"outbox {found.outbox}"
     yield f"event {found.id}" + (
         f"  {event.type} of topic {event.topic}, key {plain(event.key)}, version "
         f"{'-' if event.version is None else event.version}"

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
 from outbox.doctor.postgres_checks import check_partition_privileges, check_purge_privileges, partitions
 from outbox.doctor.redis_checks import stream_unusable
-from outbox.errors import OtherOutbox, StreamUnusable
+from outbox.errors import OtherOutbox, SettingsError, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
 from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
 from outbox.relay.lease import Candidate
+from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import (
@@ -85,6 +87,25 @@ def check_outbox(
         )
     known.streams = [head.stream for head in heads]
     yield from _lanes(heads, settings)
+
+
+def check_name(connection: Connection, store: Store, router: Router, settings: RelaySettings) -> Iterator[Finding]:
+    """Check the outbox's name, and make `router` address the streams that a relay would use."""
+    router.select_namespace(store.names.namespace(connection))
+    try:
+        name = store.names.namespace(connection, settings.name).outbox or settings.name
+    except SettingsError as failure:
+        yield error("outbox-name", *split_remedy(str(failure)))
+        return
+    if not name:
+        return
+    with suppress(StreamUnusable):  # the checks of permissions and streams report it
+        if not router.namespace.outbox:
+            router.select_namespace(propose_namespace(store, connection, router, name))
+        if router.streams.outboxes.holder(name) in (None, store.epochs.identity(connection)):
+            yield ok("outbox-name", f"no other database has this outbox's name, {name}")
+        else:
+            yield error("outbox-name", *split_remedy(str(name_taken(name))))
 
 
 def check_retention(

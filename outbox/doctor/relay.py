@@ -8,7 +8,14 @@ from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import Finding, Limits
 from outbox.doctor.function_checks import check_functions
-from outbox.doctor.outbox_checks import OutboxFacts, check_groups, check_outbox, check_publishing, check_retention
+from outbox.doctor.outbox_checks import (
+    OutboxFacts,
+    check_groups,
+    check_name,
+    check_outbox,
+    check_publishing,
+    check_retention,
+)
 from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
 from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, check_wait_settings, query_servers
 from outbox.postgres.roles import PUBLISHING, ROLES
@@ -28,11 +35,13 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
     """
     examination, limits = Examination(), limits or Limits()
     known = OutboxFacts()
-    connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
-    if connection is not None:
-        with closing(connection):
-            _check_database(examination, connection, settings, limits, known, consumer_schema)
     with closing(transport(settings)) as router:
+        connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
+        if connection is not None:
+            with closing(connection):
+                _check_database(examination, connection, settings, limits, known, consumer_schema)
+                if known.published is not None:
+                    examination.add(check_name(connection, Store(settings.schema_name), router, settings))
         servers = query_servers(examination, router)
         if servers:
             examination.add(check_redis_servers(servers, limits, settings.max_memory_share))

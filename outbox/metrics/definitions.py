@@ -179,6 +179,14 @@ METRICS: Final = (
         "The running package version.",
     ),
     Metric(
+        "outbox_name_info",
+        "gauge",
+        ("outbox",),
+        "1",
+        "state",
+        "The name of the outbox that this relay's series describe. Absent for an unnamed outbox.",
+    ),
+    Metric(
         "outbox_server_up",
         "gauge",
         ("server",),

@@ -167,6 +167,8 @@ def _relay_gauges(overview: operations.Overview) -> GaugeValues:
     add("outbox_oldest_transaction_seconds", (), overview.oldest_transaction_seconds)
     add("outbox_redis_memory_ratio", (), status.memory_share)
     add("outbox_relays", (), status.relays)
+    if status.outbox:
+        add("outbox_name_info", (status.outbox,), 1)
     return GaugeValues(series, frozenset(stream.stream for stream in status.streams))
 
 

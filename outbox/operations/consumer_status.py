@@ -1,17 +1,23 @@
-"""The status of consumers, from their tables if this database has them, and otherwise from their reports in Redis."""
+"""The status of consumers, from their tables if this database has them, and otherwise from their reports in Redis.
+
+Both sources cover all outboxes and use qualified stream names (see `outbox.transport.naming`).
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.extension import consumer_extension
+from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
-from outbox.transport import Router
-from outbox.transport.reports import ConsumerStatus
+from outbox.transport import Router, StreamState, topic_of
+from outbox.transport.naming import Namespace
+from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
 
 Counts = Mapping[tuple[str, str], int]  # by stream and consumer
 
@@ -63,16 +69,100 @@ def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:
     return counts[True], counts[False]
 
 
-def published_topics(transport: Router, topics: Iterable[str]) -> dict[str, str | None]:
-    """Return the topics that a relay has ever published to this Redis, each with the identity of its outbox, if any.
+def localize_consumer(consumer: ConsumerStatus, namespace: Namespace) -> ConsumerStatus:
+    """Keep the failures and gaps in one outbox's streams, under their local names."""
+    return replace(
+        consumer,
+        failures=[
+            replace(each, stream=name) for each in consumer.failures if (name := namespace.localize(each.stream))
+        ],
+        gaps=[replace(each, stream=name) for each in consumer.gaps if (name := namespace.localize(each.stream))],
+    )
+
+
+def localize_counts(counts: Counts | None, namespace: Namespace) -> Counts | None:
+    """Keep the counts of one outbox's streams, under their local names."""
+    if counts is None:
+        return None
+    return {(name, group): count for (stream, group), count in counts.items() if (name := namespace.localize(stream))}
+
+
+def published_topics(transport: Router, topics: Collection[str], identity: str) -> dict[str, bool]:
+    """Return the topics that a relay has ever published to this Redis, each with whether only other outboxes have.
 
     Raises:
         TransportError: Redis failed.
     """
-    # Every lane count uses the unnumbered stream or lane 0.
-    first = {stream: topic for topic in topics for stream in ([topic] if is_queue(topic) else [topic, f"{topic}:0"])}
-    found: dict[str, str | None] = {}
-    for stream, owner in transport.owners(sorted(first)).items():
-        if isinstance(owner, TransportError) or owner:
-            found[first[stream]] = owner if isinstance(owner, str) else None
+    found = {
+        topic: transport.namespace.outbox not in entries
+        for topic, entries in transport.streams.outboxes.read(sorted(topics)).items()
+        if not isinstance(entries, TransportError) and entries
+    }
+    streams = _first_streams(topics)
+    with _unnamed_streams(transport):
+        owners = transport.owners(streams)
+    for stream, owner in owners.items():
+        if owner:
+            is_foreign = isinstance(owner, str) and is_other_outbox(owner, identity)
+            found[topic_of(stream)] = is_foreign and found.get(topic_of(stream), True)
     return found
+
+
+def outdated_consumers(
+    transport: Router, states: Mapping[str, StreamState | TransportError], reports: Mapping[str, ConsumerStatus]
+) -> dict[str, list[str]]:
+    """Return, by topic, the running consumers whose version cannot read this outbox's named streams.
+
+    The earliest versions write no report, and show only as an active group on the topic's unnamed streams.
+
+    Args:
+        states: This outbox's streams.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    topics = {
+        topic_of(stream)
+        for stream, state in states.items()
+        if transport.namespace.is_named(stream) and isinstance(state, StreamState)
+    }
+    if not topics:
+        return {}
+    with _unnamed_streams(transport):
+        unnamed = transport.look(_first_streams(topics))
+    current = {name: report for name, report in reports.items() if report.is_current}
+    suspects = {(topic, name) for topic, name in _active_groups(unnamed) if name not in current}
+    for name, report in current.items():
+        if report.absent_outboxes is None:
+            suspects.update((topic, name) for topic in topics.intersection(report.topics))
+    found: dict[str, list[str]] = {}
+    for topic, name in sorted(suspects - _active_groups(states)):  # in a rolling upgrade, the new workers read them
+        found.setdefault(topic, []).append(name)
+    return found
+
+
+def _active_groups(states: Mapping[str, StreamState | TransportError]) -> set[tuple[str, str]]:
+    """Return the topic and name of each group that has polled recently."""
+    return {
+        (topic_of(stream), group.name)
+        for stream, state in states.items()
+        if isinstance(state, StreamState)
+        for group in state.groups
+        if group.idle_seconds is not None and group.idle_seconds <= CURRENT_REPORT_SECONDS
+    }
+
+
+def _first_streams(topics: Iterable[str]) -> list[str]:
+    """Return the unnumbered stream and lane 0 of each topic. Every lane count uses one of them."""
+    return sorted(stream for topic in topics for stream in ([topic] if is_queue(topic) else [topic, f"{topic}:0"]))
+
+
+@contextmanager
+def _unnamed_streams(transport: Router) -> Iterator[None]:
+    """Address the unnamed outbox's streams within the block."""
+    namespace = transport.namespace
+    transport.select_namespace(Namespace())
+    try:
+        yield
+    finally:
+        transport.select_namespace(namespace)

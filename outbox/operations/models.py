@@ -114,9 +114,11 @@ class Status:
         side_streams: Replay streams with entries, dead letters or waiting events.
         stale: The `StaleRelay` message if this database cannot publish, otherwise None.
         moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
-        consumers: Each consumer's subscriptions and failures, sorted by name.
+        consumers: Each consumer's subscriptions, and its failures and gaps in this outbox's streams, sorted by name.
         unknown_topics: Topics that a consumer reads but on which nothing was ever recorded.
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
+        outbox: The outbox's name, if it has one.
+        outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
     """
 
     relays: int | None
@@ -132,6 +134,8 @@ class Status:
     consumers: list[ConsumerStatus] = field(default_factory=list)
     unknown_topics: list[str] = field(default_factory=list)
     retention_seconds: int | None = None
+    outbox: str | None = None
+    outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
 
     @property
     def unpublished(self) -> int:

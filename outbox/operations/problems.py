@@ -62,7 +62,7 @@ def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> li
 
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
-    """Report a consumer's pause, failing events, dead letters, parked events and gaps."""
+    """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
     name, noun = consumer.name, "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
     failures = [each for each in consumer.failures if each.cause not in (LOST, LOST_APPLIED)]
     retrying, parked, dead = (
@@ -107,6 +107,9 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
         )
     yield from _lost_events(consumer)
     yield from map(gap_problem, consumer.gaps)
+    if consumer.is_current:
+        for absent in consumer.absent_outboxes or ():
+            yield warning("outbox-absent", absent.problem(name), absent.remedy)
 
 
 def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
@@ -166,6 +169,7 @@ def _suggestion(topic: str, candidates: Iterable[str]) -> str:
 
 def _subscribed_topics(found: Overview) -> set[str]:
     subscribed = {topic for consumer in found.status.consumers for topic in consumer.topics}
+    subscribed.update(found.status.outdated_consumers)
     return subscribed | {topic_of(stream.stream) for stream in found.status.streams if stream.groups}
 
 
@@ -217,6 +221,23 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -_total(consumer.failures)):
         yield from consumer_problems(consumer, thresholds)
+
+
+def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    for topic, names in found.status.outdated_consumers.items():
+        for name in names:
+            yield error(
+                "consumer-outdated",
+                f"consumer {name} does not read {_source(topic)} from outbox {found.status.outbox}: its version does "
+                "not support named outboxes",
+                "Upgrade the consumer.",
+            )
+
+
+def _is_outdated(found: Overview, stream: str, consumer: str) -> bool:
+    """Return whether ``consumer-outdated`` explains a consumer's absence. An unowned queue's consumer is empty."""
+    names = found.status.outdated_consumers.get(topic_of(stream), ())
+    return consumer in names if consumer else bool(names)
 
 
 def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
@@ -314,7 +335,7 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for backlog in (*_stream_backlogs(found, max_age), *_queue_backlogs(found, max_age)):
         name, idle = backlog.consumer, backlog.idle_seconds
         grace = min(max_age, _RESTART_SECONDS) if idle is None else max_age
-        if not backlog.count or backlog.seconds <= grace or name in paused:
+        if not backlog.count or backlog.seconds <= grace or name in paused or _is_outdated(found, backlog.stream, name):
             continue
         queue = is_queue(backlog.stream)
         what = (
@@ -341,7 +362,7 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
 def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
     for stream in found.status.streams:
         for group in stream.groups:
-            if group.there is False:
+            if group.there is False and not _is_outdated(found, stream.stream, group.name):
                 yield warning(
                     "group-missing",
                     f"group {group.name} of stream {stream.stream} is missing from Redis",
@@ -429,6 +450,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _redis,
     _failures,
     _relay,
+    _outdated,
     _backlogs,
     _streams,
     _groups,

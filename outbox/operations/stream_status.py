@@ -13,7 +13,10 @@ from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import (
     Counts,
+    localize_consumer,
+    localize_counts,
     merge_consumers,
+    outdated_consumers,
     published_topics,
     reported_counts,
     stored_consumers,
@@ -21,7 +24,7 @@ from outbox.operations.consumer_status import (
 from outbox.operations.models import GroupStatus, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
 from outbox.relay.lease import Candidate
-from outbox.relay.streams import check_marker_owners, is_other_outbox, stale_reason
+from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, replay_stream, topic_of
@@ -77,7 +80,8 @@ def collect_status(
     recorded = {topic_of(head.stream) for head in heads}
     share, retention, redis_error = None, None, None
     reports: Mapping[str, ConsumerStatus] = {}
-    other_topics: Mapping[str, str | None] = {}  # published before the retained batches, or by another outbox
+    other_topics: Mapping[str, bool] = {}  # published before the retained batches, or by another outbox
+    outdated: dict[str, list[str]] = {}
     markers: Mapping[str, Marker | TransportError | None] = {}
     states: Mapping[str, StreamState | TransportError] = {}
     try:
@@ -88,25 +92,28 @@ def collect_status(
         retention = transport.info(usable[0]).keep_seconds if usable else None
         reports = transport.reports.read() if transport.reports else {}
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
-        other_topics = published_topics(transport, subscribed - recorded)
+        other_topics = published_topics(transport, subscribed - recorded, outbox)
+        outdated = outdated_consumers(transport, states, reports)
     except TransportError as error:
         redis_error = error
+    namespace = transport.namespace
+    dead, waiting = with_timeout(lambda: count_failures(connection, consumer_schema, counted))
     stored = with_timeout(
         lambda: _StoredState(
             groups_by_stream(store.groups.all(connection)),
             store.groups.ages(connection),
             store.groups.backfill_ages(connection),
             store.pauses.all(connection),
-            *count_failures(connection, consumer_schema, counted),
+            localize_counts(dead, namespace),
+            localize_counts(waiting, namespace),
         )
     )
     relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
     location, unsealed = with_timeout(
         lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, counted))
     )
-    merged = merge_consumers(
-        consumers, reports, {t for t, owner in other_topics.items() if is_other_outbox(owner, outbox)}
-    )
+    merged = merge_consumers(consumers, reports, {topic for topic, is_foreign in other_topics.items() if is_foreign})
+    merged = [localize_consumer(consumer, namespace) for consumer in merged]
     stored = replace(stored, reported={each.name: each for each in merged if each.name not in consumers})
     recorded |= {*unsealed, *other_topics, *map(topic_of, stored.groups)}
     unknown = set() if redis_error else {topic for consumer in merged for topic in consumer.topics} - recorded
@@ -137,6 +144,8 @@ def collect_status(
         merged,
         sorted(unknown),
         retention,
+        namespace.outbox,
+        outdated,
     ), stored
 
 

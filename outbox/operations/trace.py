@@ -25,6 +25,7 @@ from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
+from outbox.transport.naming import Namespace
 from outbox.transport.reports import GapSummary
 
 __all__ = ["Newest", "Trace", "newest_events", "trace"]
@@ -74,6 +75,7 @@ def trace(
                 kept_since=store.events.retained_since(connection, expired),
                 dead=consumer_extension().dead_letters(connection, consumer_schema, event_id),
                 waiting=consumer_extension().waiting_events(connection, consumer_schema, event_id),
+                outbox=transport.namespace.outbox,
             )
             if event:
                 sealed, batch = store.events.sealed_in(connection, event)
@@ -84,7 +86,8 @@ def trace(
             elif found.delayed:
                 found = replace(found, stream=found.delayed.topic)
             elif failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None):
-                found = replace(found, stream=failure.stream)
+                stream = transport.namespace.localize(failure.stream)
+                found = replace(found, stream=stream, foreign_stream=None if stream else failure.stream)
             declared = {
                 group.name: group.acked for group in store.groups.all(connection) if group.stream == found.stream
             }
@@ -102,17 +105,18 @@ def trace(
             gaps |= {name: report.gaps for name, report in reports.items() if name not in local}
         except TransportError as error:
             found = replace(found, groups=_groups_from_progress(found, declared), redis_error=str(error))
-        return _mark_skipped(found, gaps)
+        return _mark_skipped(found, gaps, transport.namespace)
 
 
-def _mark_skipped(found: Trace, gaps: dict[str, list[GapSummary]]) -> Trace:
+def _mark_skipped(found: Trace, gaps: dict[str, list[GapSummary]], namespace: Namespace) -> Trace:
     """Correct the state of consumers that first started after the event was trimmed. Their progress includes it."""
     if not found.sealed or found.entry:
         return found
+    stream = namespace.qualify(found.stream or "")
     groups, applied = {group.name: group for group in found.groups}, {row.consumer for row in found.ledger or ()}
     for name in gaps.keys() - applied:
         for gap in gaps[name]:
-            if gap.stream == found.stream and gap.through and (not found.batch or found.batch.seq <= gap.through):
+            if gap.stream == stream and gap.through and (not found.batch or found.batch.seq <= gap.through):
                 groups[name] = GroupTrace(name, "skipped", gap=gap)
     return replace(found, groups=[groups[name] for name in sorted(groups)])
 

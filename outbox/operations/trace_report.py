@@ -14,6 +14,7 @@ from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import JobState, queue_of
+from outbox.transport.naming import outbox_of
 from outbox.transport.reports import GapSummary
 
 #: Longer delays are reported as problems.
@@ -90,6 +91,8 @@ class Trace:
         ledger, dead, waiting: Rows of the consumer tables. None if those are in another database or schema.
         redis_error: The error from a failed Redis request.
         delayed: The copy of a long-delayed job.
+        outbox: The name of the outbox that was searched, if it has one.
+        foreign_stream: The qualified stream from which a consumer received the event, if it is another outbox's.
     """
 
     id: uuid.UUID
@@ -113,6 +116,8 @@ class Trace:
     waiting: list[FailureRecord] | None = None
     redis_error: str | None = None
     delayed: DelayedCopy | None = None
+    outbox: str | None = None
+    foreign_stream: str | None = None
 
     @property
     def known(self) -> bool:
@@ -136,7 +141,11 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
             event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
         )
         return
-    where = f"schema {found.schema!r}"
+    if found.foreign_stream:
+        source = f"outbox {name}" if (name := outbox_of(found.foreign_stream)) else "the unnamed outbox"
+        yield TraceStep(None, "outbox", f"recorded in {source}", "unknown", "trace it with that outbox's DATABASE_URL")
+        return
+    where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
     if found.job:
         yield TraceStep(found.job.added_at, "queue", "added without a transaction, bypassing the outbox")
         return
@@ -151,7 +160,12 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
         return
     created = datetime.fromtimestamp((found.id.int >> 80) / 1000, UTC) if found.id.version == 7 else None
     kept = f"{found.kept_since.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z" if found.kept_since else None
-    if found.known or (created and found.kept_since and created < found.kept_since):
+    is_expired = created and found.kept_since and created < found.kept_since
+    if found.outbox and found.known and not is_expired:
+        do = "it has expired, or another outbox recorded it: trace it with that outbox's DATABASE_URL"
+        yield TraceStep(None, "outbox", f"not in {where}", "unknown", do)
+        return
+    if found.known or is_expired:
         yield TraceStep(
             None,
             "outbox",
