@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from itertools import islice
 from typing import Annotated, Any
@@ -16,12 +17,14 @@ from consumer.cli.options import Schema, Target, load_settings
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.lost_events import LostEvents
+from consumer.ledger.outboxes import KnownOutbox
 from consumer.operations.lost_versions import repair_lost_version
+from consumer.operations.outboxes import published_outboxes
 from consumer.operations.reconcile import Found, Report
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
-from outbox import operations
+from outbox import doctor, operations
 from outbox.cli import completion
 from outbox.cli.commands import (
     Json,
@@ -32,12 +35,12 @@ from outbox.cli.commands import (
     stop_on_signals,
     with_progress,
 )
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
-from outbox.settings import RelaySettings, address_from_environment
+from outbox.settings import RelaySettings, address_from_environment, database_address
 from outbox.text.formatting import format_duration, plain
 
 #: A consumer seen within this period cannot be deregistered.
@@ -73,8 +76,14 @@ def reconcile(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including every ID.")] = False,
     outbox_schema: Annotated[str | None, typer.Option(help="Default: OUTBOX_SCHEMA, else public.")] = None,
     schema: Schema = None,
+    other_outbox: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="The database of another outbox of this consumer (may be repeated)."),
+    ] = None,
 ) -> None:
     """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
+
+    With several outboxes, run it for each. Extra events are found only if --other-outbox lists all the others.
 
     If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
 
@@ -89,12 +98,20 @@ def reconcile(
     if url := address_from_environment("OUTBOX_DATABASE_URL"):
         overrides["database_url"] = url
     relay_settings = RelaySettings(**overrides)
+    try:
+        urls = list(map(database_address, other_outbox or ()))
+    except SettingsError as error:
+        raise SettingsError(str(error).replace("DATABASE_URL", "--other-outbox", 1)) from None
     with operations.opened(relay_settings) as (store, outbox, transport):
         with (
             outbox.transaction(),
             connections.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,
             report_elapsed("comparing"),
+            ExitStack() as stack,
         ):
+            others = [stack.enter_context(connections.connect(url, "consumer reconcile")) for url in urls]
+            for other in others:
+                schemas.check_revision(other, "outbox", relay_settings.schema_name)
             schemas.check_revision(ledger, "consumer", settings.schema_name)
             now = store.events.now(outbox)
             report = compare(
@@ -106,6 +123,8 @@ def reconcile(
                 grace=timedelta(seconds=grace),
                 outbox_schema=relay_settings.schema_name,
                 ledger_schema=settings.schema_name,
+                others=others,
+                published=_published(consumer.topics, settings),
             )
         sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer.name)))
         sys.stdout.flush()
@@ -138,6 +157,13 @@ def reconcile(
         raise typer.Exit(3)
 
 
+def _published(topics: Sequence[str], settings: ConsumerSettings) -> list[KnownOutbox]:
+    """Return the outboxes that Redis knows. A comparison also works while Redis is unavailable."""
+    with suppress(TransportError), closing(doctor.transport(settings)) as router:
+        return list(published_outboxes(router, topics))
+    return []
+
+
 def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> Found:
     """Repair the lost versions, and return the events to republish: those they suppressed, then the missing ones."""
     if not report.lost_versions:
@@ -156,7 +182,8 @@ def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> F
 
 
 def _lines(report: Report, name: str) -> Iterator[str]:
-    yield f"{report.compared:,} events compared, {report.dead:,} of them dead-lettered"
+    source = f" of outbox {report.outbox}" if report.outbox else ""
+    yield f"{report.compared:,} events{source} compared, {report.dead:,} of them dead-lettered"
     if report.waiting:
         yield f"{report.waiting:,} of them are waiting for a retry; see: consumer waiting {name}"
     for label, found in (
@@ -175,6 +202,12 @@ def _lines(report: Report, name: str) -> Iterator[str]:
             yield f"  and {len(lost) - 20:,} more"
     if report.older:
         yield f"{report.older:,} processed events predate the oldest event in the outbox and were not compared"
+    if report.unchecked:
+        names = ", ".join(name or "(unnamed)" for name in report.unchecked_outboxes)
+        yield (
+            f"{report.unchecked:,} processed events may belong to other outboxes ({names}) and were not compared; "
+            "to find extra events, pass their databases with --other-outbox"
+        )
 
 
 def _json(report: Report) -> Iterator[str]:
@@ -185,6 +218,9 @@ def _json(report: Report) -> Iterator[str]:
     }
     yield "{"
     yield from (f'  "{name}": {number},' for name, number in counts.items())
+    yield from (
+        f'  "{name}": {json.dumps(getattr(report, name))},' for name in ("outbox", "unchecked", "unchecked_outboxes")
+    )
     keys = [{"topic": each.entity.topic, "key": each.entity.key} for each in report.lost_versions]
     yield f'  "lost_versions": {json.dumps(keys)},'
     for number, (kind, found) in enumerate(kinds.items(), 1):

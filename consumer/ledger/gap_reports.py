@@ -8,6 +8,7 @@ from typing import Final
 from consumer.ledger.gaps import Gap
 from outbox.text.counts import format_count
 from outbox.transport import is_queue, topic_of
+from outbox.transport.naming import outbox_of
 from outbox.transport.reports import GapSummary
 
 CONDITIONS: Final = ("backfilling", "stalled", "skipped", "expired")
@@ -31,12 +32,13 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
     if gap.state == "skipped":
         if not gap.events:
             return None
+        where = f" in the database of outbox {outbox}" if (outbox := outbox_of(stream)) else ""
         return GapSummary(
             stream,
             "skipped",
             f"consumer {name} skipped {format_count(gap.events, 'event')} of {stream}, trimmed from Redis before it "
             "first started",
-            f'To receive them, set Consumer(start="earliest") or run: outbox replay --topic {topic_of(stream)} '
+            f'To receive them, set Consumer(start="earliest") or run{where}: outbox replay --topic {topic_of(stream)} '
             f"--group {name}. To ignore them, run: {dismiss}",
             gap.through,
         )

@@ -3,6 +3,7 @@
 * `dead_letters`: requeue and discard dead letters.
 * `jobs`: look up and cancel jobs.
 * `reconcile`: compare an outbox with a ledger. `lost_versions` repairs the versions that lost events have set.
+* `outboxes`: find the outboxes that publish a consumer's topics.
 * `pauses`: pause and resume a consumer.
 * `doctor`: diagnose a consumer's servers and tables. `startup` does so for all consumers of a process.
 * `checkpoint_checks`, `connection_checks`: detect a restore or copy, and too few connections.

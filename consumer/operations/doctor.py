@@ -9,9 +9,11 @@ from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import pause_times, summarize_failures
+from consumer.ledger.outboxes import KnownOutbox
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
+from consumer.operations.outboxes import published_outboxes
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.subscription import published_lanes, retention_days_needed
@@ -40,13 +42,14 @@ from outbox.doctor import (
     transport,
     warning,
 )
-from outbox.errors import StreamUnusable
+from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration, plain
-from outbox.transport import Router, StreamInfo, replay_stream, streams_of
+from outbox.transport import Router, StreamInfo
+from outbox.transport.naming import replay_stream_of
 from outbox.transport.reports import ConsumerStatus, FailureSummary
 
 #: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
@@ -82,16 +85,19 @@ def examine(
                 examination.add(_prepared(connection, settings))
                 if has_tables := examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
                     examination.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
-    streams = [stream for topic in consumer.topics for stream in streams_of(topic, settings.lanes.get(topic, 1))]
-    side_streams = [] if consumer.has_queues else [replay_stream(topic, consumer.name) for topic in consumer.topics]
     with closing(transport(settings)) as router:
         servers = query_servers(examination, router)
         if servers:
+            named = _named_outboxes(router, consumer)
+            outboxes = [KnownOutbox(topic, "", settings.lanes.get(topic, 1)) for topic in consumer.topics] + named
+            streams = [stream for outbox in outboxes for stream in outbox.streams]
+            firsts = [] if consumer.has_queues else [outbox.streams[0] for outbox in outboxes]
+            side_streams = [replay_stream_of(stream, consumer.name) for stream in firsts]
             examination.add(check_redis_servers(servers, limits, _PAUSE_SHARE))
             examination.add(check_acl(router, [*streams, *side_streams], "consumer"))
             examination.add(check_scripts(router, streams))
             examination.add(_streams(router, consumer, streams))
-            examination.add(_relay(router, consumer, settings))
+            examination.add(_relay(router, consumer, settings, named))
             if has_tables:
                 examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
     examination.add(clocks(facts, servers, limits))
@@ -251,6 +257,14 @@ def _retention_holder(holder: RetentionHolder, schema: str) -> Finding:
     return ok("ledger-keeps", f"{what} (a group is lagging or a partition is not full yet; see outbox doctor)")
 
 
+def _named_outboxes(router: Router, consumer: Consumer) -> list[KnownOutbox]:
+    """Return the named outboxes that workers read. The other checks report a Redis failure."""
+    try:
+        return [outbox for outbox in published_outboxes(router, consumer.topics) if outbox.name and not outbox.retired]
+    except TransportError:
+        return []
+
+
 def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iterator[Finding]:
     present = 0
     for stream in streams:
@@ -271,13 +285,21 @@ def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iter
         yield ok("groups", "the group exists in every stream")
 
 
-def _relay(router: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
-    """Check the lane count and retention that the relay stored in the stream metadata."""
+def _relay(
+    router: Router, consumer: Consumer, settings: ConsumerSettings, named: Sequence[KnownOutbox]
+) -> Iterator[Finding]:
+    """Check the lane count and retention that the relay stored in the stream metadata.
+
+    Neither applies to a named outbox: workers adopt its lane count, and keep the ledger for as long as it needs.
+    """
     for topic in consumer.topics:
         lanes = settings.lanes.get(topic, 1)
         published = next(published_lanes(router, topic, lanes), None)
+        if names := ", ".join(outbox.name for outbox in named if outbox.topic == topic):
+            yield ok("outboxes", f"named outboxes publish topic {topic}: {names}")
         if published is None:
-            yield _unpublished(router, consumer, topic)
+            if not names:
+                yield _unpublished(router, consumer, topic)
             continue
         if published.lanes != lanes:
             yield error(

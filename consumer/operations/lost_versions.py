@@ -46,12 +46,25 @@ class LostVersion:
 
 
 def find_lost_versions(
-    store: Store, outbox: Connection, queries: LostEvents, ledger: Connection, extra: Sequence[uuid.UUID]
+    store: Store,
+    outbox: Connection,
+    queries: LostEvents,
+    ledger: Connection,
+    extra: Sequence[uuid.UUID],
+    others: Sequence[Connection] = (),
 ) -> Iterator[LostVersion]:
-    """Yield the keys that were last changed by one of the `extra` events. Both connections must be in a transaction."""
+    """Yield the keys that were last changed by one of the `extra` events. All connections must be in a transaction.
+
+    Args:
+        others: The other outboxes. Their keys are omitted, because this outbox does not show the correct version.
+    """
     topics = {topic_of(head.stream) for head in store.batches.heads(outbox)}  # another outbox may publish the others
     versions = queries.versions_set_by(ledger, extra)
     found = {entity: LostVersion(entity, version) for entity, version in versions if entity.topic in topics}
+    for other in others:
+        events = store.events.versions_of(other, {(entity.topic, entity.key) for entity in found})
+        foreign = {(topic, key) for _, _, topic, _, key, _ in events}
+        found = {entity: each for entity, each in found.items() if (entity.topic, entity.key) not in foreign}
     if not found:
         return
     actions = OperatorActions(queries.consumer, queries.schema)

@@ -2,6 +2,8 @@
 
 Both are streamed in event ID order and differences spill to files, so memory use is bounded. PostgreSQL sorts the
 outbox on disk.
+
+The ledger does not record an event's outbox, so an event is extra only if every outbox of the consumer lacks it.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import struct
 import tempfile
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -18,9 +20,11 @@ from itertools import islice
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
 from consumer.ledger.lost_events import LostEvents
+from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
 from outbox.store import Recorded, Store
 from outbox.transport import topic_of
+from outbox.transport.naming import outbox_of
 
 #: IDs per outbox lookup.
 _LOOKUP_BATCH = 100_000
@@ -75,11 +79,14 @@ class Report:
         compared: Events of the consumer's topics and types recorded in the period.
         missing: Not in the ledger after `grace`; these need republishing.
         late: Not in the ledger, but still within `grace`, or jobs not yet due.
-        extra: In the ledger but not recorded in this outbox.
+        extra: In the ledger but not recorded in any outbox.
         older: Only in the ledger, but old enough that the outbox may have dropped them.
         dead: Dead-lettered according to the ledger.
         waiting: Waiting for a retry, a handler or an earlier version.
         lost_versions: Keys whose version was set by an extra event, and so suppresses committed ones.
+        outbox: The outbox's name, if it has one.
+        unchecked_outboxes: The consumer's outboxes that were not searched. The unnamed one has an empty name.
+        unchecked: Only in the ledger, but possibly recorded in one of those.
     """
 
     compared: int = 0
@@ -90,6 +97,9 @@ class Report:
     late: Found = field(default_factory=Found)
     extra: Found = field(default_factory=Found)
     lost_versions: list[LostVersion] = field(default_factory=list)
+    outbox: str | None = None
+    unchecked_outboxes: list[str] = field(default_factory=list)
+    unchecked: int = 0
 
 
 def reconcile(
@@ -102,6 +112,8 @@ def reconcile(
     grace: timedelta = timedelta(minutes=5),
     outbox_schema: str = "public",
     ledger_schema: str = "public",
+    others: Sequence[Connection] = (),
+    published: Iterable[KnownOutbox] = (),
 ) -> Report:
     """Compare a consumer's ledger with the events of its topics and handled types recorded since `since`.
 
@@ -109,6 +121,8 @@ def reconcile(
         outbox, ledger: Each in a transaction, because rows are streamed.
         since: Timezone-aware, and within the retention of both outbox and ledger.
         now: The current time by the outbox's clock.
+        others: The consumer's other outboxes, each in a transaction and in `outbox_schema`.
+        published: The outboxes that Redis knows, which the consumer may not have stored yet.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.events.recorded(outbox, consumer.topics, since)
@@ -126,25 +140,56 @@ def reconcile(
             report.waiting += 1
         elif outcome is None:
             (report.late if _due(event) > now - grace else report.missing).add(event.id, event.position)
+    report.outbox = store.names.namespace(outbox).outbox
+    expected = [*published, *KnownOutboxes(consumer.name, ledger_schema).all(ledger)]
+    report.unchecked_outboxes = _unchecked_outboxes(
+        store, outbox, others, [each for each in expected if each.topic in consumer.topics]
+    )
     # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
     # Cleanup runs concurrently, so the retention bound is read after the lookup.
     rest = unknown.numbered()
     while batch := list(islice(rest, _LOOKUP_BATCH)):
-        known = store.events.existing_ids(outbox, [event_id for event_id, _ in batch])
-        streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) in consumer.topics]
-        retained_since = store.events.retained_since(outbox, store.retention.expired_position(outbox, streams))
-        retained_ms = _milliseconds(retained_since) if retained_since else 0
+        ids = [event_id for event_id, _ in batch]
+        known = {event_id for each in (outbox, *others) for event_id in store.events.existing_ids(each, ids)}
+        # Another outbox that is empty may have dropped any event.
+        bounds = [
+            _retained_since(store, outbox, consumer),
+            *(_retained_since(store, each, consumer) or now for each in others),
+        ]
+        retained_ms = max(map(_milliseconds, filter(None, bounds)), default=0)
         for event_id, recorded_by in batch:
             if event_id in known:
                 continue
             if recorded_by <= retained_ms:
                 report.older += 1
+            elif report.unchecked_outboxes:
+                report.unchecked += 1
             else:
                 report.extra.add(event_id)
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
-        report.lost_versions += find_lost_versions(store, outbox, queries, ledger, ids)
+        report.lost_versions += find_lost_versions(store, outbox, queries, ledger, ids, others)
     return report
+
+
+def _unchecked_outboxes(
+    store: Store, outbox: Connection, others: Sequence[Connection], expected: Sequence[KnownOutbox]
+) -> list[str]:
+    """Return the names of the `expected` outboxes that none of the connections leads to."""
+    left = {(each.topic, each.name) for each in expected}
+    for connection in (outbox, *others):
+        namespace = store.names.namespace(connection)
+        topics = {topic_of(head.stream) for head in store.batches.heads(connection)}
+        for topic in {topic for topic, _ in left}:
+            # Any database may lack a name, so only its streams show that it is the topic's unnamed outbox.
+            if (name := outbox_of(namespace.qualify(topic)) or "") or topic in topics or connection is outbox:
+                left.discard((topic, name))
+    return sorted({name for _, name in left})
+
+
+def _retained_since(store: Store, outbox: Connection, consumer: Consumer) -> datetime | None:
+    streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) in consumer.topics]
+    return store.events.retained_since(outbox, store.retention.expired_position(outbox, streams))
 
 
 def _due(event: Recorded) -> datetime:

@@ -15,16 +15,17 @@ from outbox.envelope import (
 )
 
 
-def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1) -> Envelope:
+def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1, outbox: str | None = None) -> Envelope:
     """Encode and decode an event as in production, for calling a handler directly.
 
     Args:
         payload_type: The handler's payload type, such as `Payment` for ``Envelope[Payment]``.
+        outbox: The value of `Envelope.outbox`.
 
     Raises:
         PayloadMismatch: The payload does not match that type.
     """
-    received = decode(event.topic, stream_fields(event), delivery_count)
+    received = decode(event.topic, stream_fields(event), delivery_count, outbox)
     return received if payload_type in (None, Any) else Payload(payload_type).typed(received)
 
 

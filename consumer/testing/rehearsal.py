@@ -28,6 +28,7 @@ from outbox.envelope import (
     Event,
 )
 from outbox.transport import Delivery
+from outbox.transport.naming import qualified
 
 _SEEDS = 2**32
 
@@ -65,7 +66,13 @@ class Rehearsal:
         self._lifespan.release()
 
     def deliver(
-        self, *events: Event, times: int = 2, shuffled: bool = True, seed: int | None = None, strict: bool = True
+        self,
+        *events: Event,
+        times: int = 2,
+        shuffled: bool = True,
+        seed: int | None = None,
+        strict: bool = True,
+        outbox: str | None = None,
     ) -> Result:
         """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
@@ -75,6 +82,7 @@ class Rehearsal:
                 order given for their key. Otherwise deliver one group in the given order.
             seed: A seed printed by an earlier call, to reproduce its order.
             strict: Raise for handler errors and events that cannot be applied. If False, inspect the result instead.
+            outbox: The value of `Envelope.outbox`.
 
         Raises:
             Exception: The first handler error, after all events have been delivered.
@@ -82,7 +90,7 @@ class Rehearsal:
         """
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
         rng = random.Random(result.seed)
-        left = [self._delivery(event) for _ in range(times) for event in events]
+        left = [self._delivery(event, outbox) for _ in range(times) for event in events]
         if shuffled:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, rng)
@@ -102,9 +110,9 @@ class Rehearsal:
             raise_failures(result)
         return result
 
-    def _delivery(self, event: Event) -> Delivery:
+    def _delivery(self, event: Event, outbox: str | None) -> Delivery:
         self._receipts += 1
-        return Delivery(event.topic, str(self._receipts), stream_fields(event))
+        return Delivery(qualified(event.topic, outbox), str(self._receipts), stream_fields(event))
 
     def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
         """Shuffle, then put the `Order.KEY` deliveries of each key back in order, in the places that they received."""

@@ -57,7 +57,7 @@ class SharedTopics:
     def sql(self, name: str | None, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
         with psycopg.connect(self.urls[name]) as connection:
             cursor = connection.execute(statement.encode(), parameters)
-            return cursor.fetchall() if cursor.description else []
+            return cursor.fetchall() if cursor.description is not None else []
 
     def command(self, *arguments: str, code: int = 0, **environment: str) -> Result:
         result = invoke(consumer_app, arguments, env=self.environment | environment)

@@ -5,12 +5,17 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from datetime import timedelta
 from typing import Any
 
 import pytest
+import redis
 
+from consumer import Consumer
 from outbox import Job, jobs, operations
+from outbox.embedded import ValkeyServer
 from outbox.transport import ListTransport
+from outbox.transport.redis import acl
 from tests.support.job_commands import mailer
 from tests.support.shared_topics import OUTBOXES, SharedTopics
 
@@ -74,3 +79,47 @@ def test_failed_jobs_of_a_named_outbox_are_cancelled_and_requeued(shared: Shared
     assert [(each["status"], each["outbox"]) for each in shared.json("jobs", "show", "mail", dead)] == [
         ("waiting", "eu")
     ]
+
+
+@pytest.mark.long
+def test_each_job_runs_once_with_generated_users(
+    empty_databases: Callable[[], str], own_valkey: Callable[..., ValkeyServer]
+) -> None:
+    server, seen, consumer = own_valkey(), list[tuple[str, str | None]](), Consumer("mailer", queues=["mail"])
+    consumer.job("send")(lambda job, session: seen.append((str(job.id), job.outbox)))
+    with ExitStack() as stack:
+        admin: Any = stack.enter_context(redis.Redis.from_url(server.url))
+        for command in acl.users(["queue/mail"]):
+            admin.execute_command(*command.split(), ">pw")
+        relay, worker = (server.url.replace("://", f"://outbox_{user}:pw@") for user in ("relay", "consumer"))
+        shared = SharedTopics(empty_databases, worker, stack)
+        shared.start_relays(redis_url=relay)
+        expected = [(each, name) for name in OUTBOXES for each in shared.record(name, job(), job())]
+        direct = job()
+        assert jobs.enqueue(worker, direct) == [True]
+        expected.append((str(direct.id), None))
+        shared.start_worker(consumer)
+        shared.run(lambda: all(status(shared, each) == "completed" for each, _ in expected))
+        assert sorted(seen) == sorted(expected)
+        assert [entry for entry in admin.acl_log() if not entry["object"].startswith("client|")] == []  # optional
+
+
+@pytest.mark.long
+def test_delayed_jobs_of_a_named_outbox_survive_redis_data_loss(
+    empty_databases: Callable[[], str], own_valkey: Callable[..., ValkeyServer]
+) -> None:
+    with ExitStack() as stack:
+        shared = SharedTopics(empty_databases, own_valkey().url, stack)
+        shared.start_relays("eu")
+        shared.start_worker(mailer())
+        (late,) = shared.record("eu", job(run_at=timedelta(days=90)))
+        shared.run(lambda: shared.sql("eu", "SELECT FROM outbox_delayed"))
+        shared.run(lambda: shared.sql("eu", "SELECT FROM outbox_group WHERE acked > 0"))  # only the copy restores it
+        (soon,) = shared.record("eu", job(run_at=timedelta(minutes=10)))
+        shared.run(lambda: status(shared, soon))
+        stack.enter_context(redis.Redis.from_url(shared.redis_url)).flushall()
+        shared.run(lambda: status(shared, soon) and status(shared, late))
+        listed = [(each["id"], each["status"], each["outbox"]) for each in shared.json("jobs", "list", "mail")]
+        assert listed == [(soon, "delayed", "eu"), (late, "delayed", "eu")]
+        shared.command("jobs", "cancel", "mailer", late)
+        shared.run(lambda: not shared.sql("eu", "SELECT FROM outbox_delayed"))

@@ -190,6 +190,9 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
         "late": [],
         "extra": [],
         "lost_versions": [],
+        "outbox": None,
+        "unchecked": 0,
+        "unchecked_outboxes": [],
     }
     found = json.loads(command(harness, "--json").stdout)
     assert (found["missing"], found["late"]) == ([], sorted(ids))
